@@ -2,11 +2,13 @@ package sessions
 
 import (
 	"cmp"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
 	"time"
 
+	"github.com/holdfastdb/holdfast/api/apierror"
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/internal/conn"
 	"github.com/holdfastdb/holdfast/internal/protocol/codec"
@@ -57,7 +59,17 @@ const (
 	ReasonStepUp    Reason = "step_up_required" // the user must authenticate again
 	ReasonIP        Reason = "ip_mismatch"      // presented from an address that the session is not bound to
 	ReasonDevice    Reason = "device_mismatch"  // presented on a device that the session is not bound to
+	ReasonReuse     Reason = "refresh_reuse"    // a replaced refresh token was used again, which revoked the session
 )
+
+// ReasonOf returns why [Service.Refresh], [Service.Rotate] or [Service.Logout] rejected a token. It returns "" for other errors.
+func ReasonOf(err error) Reason {
+	rejection, ok := errors.AsType[*apierror.Error](err)
+	if !ok || !errors.Is(rejection.Kind, conn.ErrToken) {
+		return ""
+	}
+	return Reason(rejection.Message) // the protocol defines the message of this error to be the reason
+}
 
 // EndReason says why a session ended.
 type EndReason string
@@ -191,11 +203,11 @@ type Tokens struct {
 	SessionID string
 	// Token is the access token.
 	Token string
-	// RefreshToken is empty unless CreateOptions.RememberMe was set.
+	// RefreshToken is empty unless CreateOptions.RememberMe was set. A rotation returns one only for RotateOptions.RefreshToken.
 	RefreshToken string
 	// ExpiresAt is when the access token expires. It may become invalid earlier, because of the idle timeout.
 	ExpiresAt time.Time
-	// RefreshExpiresAt is when the refresh tokens of the session expire. It is zero unless CreateOptions.RememberMe was set.
+	// RefreshExpiresAt is when the refresh tokens of the session expire. It is zero if the session has none.
 	RefreshExpiresAt time.Time
 	// Evicted is the number of older sessions that were evicted to make room for this one; see OnLimit.
 	Evicted int

@@ -95,7 +95,7 @@ func (s *Service) endSessions(ctx context.Context, user UserKey, method uint32, 
 	return int(resp.Revoked), nil
 }
 
-var errMalformed = fmt.Errorf("%w: %s", conn.ErrToken, ReasonMalformed)
+var errMalformed error = conn.FromReason("TOKEN_REFUSED", string(ReasonMalformed))
 
 // parse parses a token without checking which cluster issued it. That check is left to the nodes, because restoring another
 // cluster's backup makes that cluster's tokens valid here.
@@ -142,6 +142,7 @@ type RefreshOptions struct {
 // revoked.
 //
 // The error is a client.ErrToken if the token is not valid, or if opts does not match the session's IP or device binding.
+// [ReasonOf] says which.
 func (s *Service) Refresh(ctx context.Context, refreshToken string, opts *RefreshOptions) (Tokens, error) {
 	t, err := parse(refreshToken, sessiontoken.Refresh)
 	if err != nil {
@@ -160,6 +161,9 @@ func (s *Service) Refresh(ctx context.Context, refreshToken string, opts *Refres
 
 // RotateOptions are the options of [Service.Rotate].
 type RotateOptions struct {
+	// RefreshToken is the session's refresh token, if it was created with RememberMe. Without it, the rotation returns no refresh
+	// token, and the session ends when the new access token expires.
+	RefreshToken string
 	// IP and Device say where the token was presented, as in [ValidateOptions].
 	IP     string
 	Device map[string]any
@@ -168,9 +172,9 @@ type RotateOptions struct {
 	StepUpDone bool
 }
 
-// Rotate replaces all tokens of a session, including its refresh tokens, and invalidates the old ones at once. Call it when
-// a user gains privileges, so that a token that leaked earlier does not grant those privileges. If the access token is not valid, the
-// error is a client.ErrToken.
+// Rotate invalidates all tokens of a session at once, and returns a new access token. It also returns a new refresh token in exchange
+// for [RotateOptions.RefreshToken]. Call it when a user gains privileges, so that a token that leaked earlier does not grant those
+// privileges. If either token is not valid, the error is a client.ErrToken; see [ReasonOf].
 func (s *Service) Rotate(ctx context.Context, token string, opts *RotateOptions) (Tokens, error) {
 	t, err := parse(token, sessiontoken.Access)
 	if err != nil {
@@ -178,12 +182,18 @@ func (s *Service) Rotate(ctx context.Context, token string, opts *RotateOptions)
 	}
 
 	o := orZero(opts)
+	if o.RefreshToken != "" {
+		if _, err := parse(o.RefreshToken, sessiontoken.Refresh); err != nil {
+			return Tokens{}, err
+		}
+	}
+
 	device, err := checkOrigin(o.IP, o.Device)
 	if err != nil {
 		return Tokens{}, err
 	}
 
-	req := &pb.RotateSessionRequest{Token: token, StepUpDone: o.StepUpDone, Ip: o.IP, Device: device}
+	req := &pb.RotateSessionRequest{Token: token, RefreshToken: o.RefreshToken, StepUpDone: o.StepUpDone, Ip: o.IP, Device: device}
 	return s.exchange(ctx, t.Session, methodRotate, req)
 }
 
@@ -205,12 +215,12 @@ type LogoutOptions struct {
 	Everywhere bool
 }
 
-// Logout ends the session of an access or refresh token and returns the number of sessions that ended. It accepts
-// tokens that have expired or were exchanged. If the session had already ended, it returns 0 and no error.
+// Logout revokes the session of an access or refresh token and returns the number of sessions that ended. It accepts every token
+// that the session has issued, however old. If the session had already ended, it returns 0 and no error.
 //
 // If the session has timed out or was evicted, its token can still be used once to log out the other sessions that opts selects. If
-// the session ended for any other reason, its token cannot end other sessions: the error is a client.ErrConflict if any of them is
-// active. A malformed or unknown token is a client.ErrToken.
+// the session was logged out or revoked, even after it timed out, its token cannot end other sessions: the error is a
+// client.ErrConflict if any of them is active. A malformed or unknown token is a client.ErrToken.
 func (s *Service) Logout(ctx context.Context, token string, opts *LogoutOptions) (int, error) {
 	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
 	if err != nil {

@@ -149,6 +149,7 @@ type ExecContext struct {
 	// OldRules is set if the log entry was written at a feature level below fsm.RulesLevel, so the model must apply the behaviour
 	// of earlier releases.
 	OldRules bool
+	Level    int // the feature level at which the log entry was written
 	expire   func(key string, at fsm.Time)
 }
 

@@ -22,6 +22,7 @@ type Shard struct {
 	Now   fsm.Time // shard time
 	// OldRules is set if the last log entry was written at a feature level below fsm.RulesLevel; see ExecContext.OldRules.
 	OldRules bool
+	level    int // the feature level of the last log entry
 	// CommittedBy is the commit time of the next entry, as an offset from the start of the history. Set it before calling Apply.
 	CommittedBy time.Duration
 
@@ -127,6 +128,7 @@ func (s *Shard) Apply(index uint64, data []byte) error {
 
 	s.Now = max(s.Now, e.Time)
 	s.OldRules = e.Level < fsm.RulesLevel
+	s.level = e.Level
 	if e.Kind == fsm.Sweep {
 		s.sweep()
 		return nil
@@ -269,7 +271,7 @@ func (w *window) expiresAt() (at fsm.Time) {
 // execContext returns the execution context for the command at position op of the current entry.
 func (s *Shard) execContext(typeID uint8, op int, client [16]byte) *ExecContext {
 	return &ExecContext{
-		Index: s.Index, Op: op, Now: s.Now, Client: client, CommittedBy: s.CommittedBy, OldRules: s.OldRules,
+		Index: s.Index, Op: op, Now: s.Now, Client: client, CommittedBy: s.CommittedBy, OldRules: s.OldRules, Level: s.level,
 		expire: func(key string, at fsm.Time) { s.scheduleSweep(typeID, key, at) },
 	}
 }

@@ -222,7 +222,7 @@ type SessionTokens struct {
 	SessionId string                 `protobuf:"bytes,1,opt,name=session_id,json=sessionId,proto3" json:"session_id,omitempty"`
 	// The access token.
 	Token string `protobuf:"bytes,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Only with remember_me.
+	// Only with remember_me. A rotation returns one only in exchange for the previous one.
 	RefreshToken *string `protobuf:"bytes,3,opt,name=refresh_token,json=refreshToken,proto3,oneof" json:"refresh_token,omitempty"`
 	// When the access token expires, unless the idle timeout ends it earlier.
 	ExpiresAt        *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
@@ -508,8 +508,11 @@ type RotateSessionRequest struct {
 	// The user has authenticated again. This completes a required step-up and clears the session's flag.
 	StepUpDone bool `protobuf:"varint,2,opt,name=step_up_done,json=stepUpDone,proto3" json:"step_up_done,omitempty"`
 	// Where the token was presented, as for Refresh. With step_up_done, these become the session's address and device.
-	Ip            string           `protobuf:"bytes,3,opt,name=ip,proto3" json:"ip,omitempty"`
-	Device        *structpb.Struct `protobuf:"bytes,4,opt,name=device,proto3" json:"device,omitempty"`
+	Ip     string           `protobuf:"bytes,3,opt,name=ip,proto3" json:"ip,omitempty"`
+	Device *structpb.Struct `protobuf:"bytes,4,opt,name=device,proto3" json:"device,omitempty"`
+	// The session's refresh token, if it was created with remember_me. Without it, the rotation returns no refresh token, and the
+	// session ends when the new access token expires.
+	RefreshToken  string `protobuf:"bytes,5,opt,name=refresh_token,json=refreshToken,proto3" json:"refresh_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -570,6 +573,13 @@ func (x *RotateSessionRequest) GetDevice() *structpb.Struct {
 		return x.Device
 	}
 	return nil
+}
+
+func (x *RotateSessionRequest) GetRefreshToken() string {
+	if x != nil {
+		return x.RefreshToken
+	}
+	return ""
 }
 
 // LogoutRequest identifies the session by its access token, its refresh token, or both.
@@ -2572,13 +2582,14 @@ const file_holdfast_v1_session_proto_rawDesc = "" +
 	"\x15RefreshSessionRequest\x12#\n" +
 	"\rrefresh_token\x18\x01 \x01(\tR\frefreshToken\x12\x0e\n" +
 	"\x02ip\x18\x02 \x01(\tR\x02ip\x12/\n" +
-	"\x06device\x18\x03 \x01(\v2\x17.google.protobuf.StructR\x06device\"\x8f\x01\n" +
+	"\x06device\x18\x03 \x01(\v2\x17.google.protobuf.StructR\x06device\"\xb4\x01\n" +
 	"\x14RotateSessionRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12 \n" +
 	"\fstep_up_done\x18\x02 \x01(\bR\n" +
 	"stepUpDone\x12\x0e\n" +
 	"\x02ip\x18\x03 \x01(\tR\x02ip\x12/\n" +
-	"\x06device\x18\x04 \x01(\v2\x17.google.protobuf.StructR\x06device\"\x8b\x01\n" +
+	"\x06device\x18\x04 \x01(\v2\x17.google.protobuf.StructR\x06device\x12#\n" +
+	"\rrefresh_token\x18\x05 \x01(\tR\frefreshToken\"\x8b\x01\n" +
 	"\rLogoutRequest\x12\x14\n" +
 	"\x05token\x18\x01 \x01(\tR\x05token\x12\x1f\n" +
 	"\vwhole_login\x18\x02 \x01(\bR\n" +

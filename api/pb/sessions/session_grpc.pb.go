@@ -54,13 +54,13 @@ type SessionsClient interface {
 	// Refresh exchanges a refresh token for a new pair of tokens.
 	//
 	// The old tokens stay valid for the policy's refresh_grace. A refresh token that is reused after that is assumed to be stolen,
-	// and the session is revoked.
+	// and the session is revoked. This also applies to a refresh token that a rotation has replaced.
 	Refresh(ctx context.Context, in *RefreshSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
-	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
+	// Rotate exchanges an access token for a new one, and a refresh token for a new one if the request has both.
 	//
 	// All earlier tokens of the session become invalid immediately. Call it whenever the user's permissions change.
 	Rotate(ctx context.Context, in *RotateSessionRequest, opts ...grpc.CallOption) (*SessionTokens, error)
-	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
+	// Logout revokes a session. It accepts every access or refresh token that the session has issued, however old.
 	//
 	// It is not an error if the session has already ended.
 	Logout(ctx context.Context, in *LogoutRequest, opts ...grpc.CallOption) (*RevokedSessions, error)
@@ -318,13 +318,13 @@ type SessionsServer interface {
 	// Refresh exchanges a refresh token for a new pair of tokens.
 	//
 	// The old tokens stay valid for the policy's refresh_grace. A refresh token that is reused after that is assumed to be stolen,
-	// and the session is revoked.
+	// and the session is revoked. This also applies to a refresh token that a rotation has replaced.
 	Refresh(context.Context, *RefreshSessionRequest) (*SessionTokens, error)
-	// Rotate exchanges an access token for a new one, and with remember_me also for a new refresh token.
+	// Rotate exchanges an access token for a new one, and a refresh token for a new one if the request has both.
 	//
 	// All earlier tokens of the session become invalid immediately. Call it whenever the user's permissions change.
 	Rotate(context.Context, *RotateSessionRequest) (*SessionTokens, error)
-	// Logout ends the session of an access or refresh token, even if the token has expired or was replaced.
+	// Logout revokes a session. It accepts every access or refresh token that the session has issued, however old.
 	//
 	// It is not an error if the session has already ended.
 	Logout(context.Context, *LogoutRequest) (*RevokedSessions, error)

@@ -474,6 +474,13 @@ func (m *RotateSessionRequest) MarshalToSizedBufferVT(dAtA []byte) (int, error) 
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.RefreshToken) > 0 {
+		i -= len(m.RefreshToken)
+		copy(dAtA[i:], m.RefreshToken)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.RefreshToken)))
+		i--
+		dAtA[i] = 0x2a
+	}
 	if m.Device != nil {
 		size, err := (*structpb.Struct)(m.Device).MarshalToSizedBufferVT(dAtA[:i])
 		if err != nil {
@@ -1314,6 +1321,10 @@ func (m *RotateSessionRequest) SizeVT() (n int) {
 	}
 	if m.Device != nil {
 		l = (*structpb.Struct)(m.Device).SizeVT()
+		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	l = len(m.RefreshToken)
+	if l > 0 {
 		n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)

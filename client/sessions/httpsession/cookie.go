@@ -1,11 +1,9 @@
 package httpsession
 
 import (
-	"errors"
 	"net/http"
 	"time"
 
-	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
@@ -16,7 +14,7 @@ import (
 func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 	if t.RefreshExpiresAt.IsZero() {
 		g.setCookie(w, g.opts.Cookie, t.Token, 0)
-		g.setCookie(w, g.opts.RefreshCookie, "", -1) // delete any refresh cookie from an earlier login, perhaps of another user
+		g.setCookie(w, g.opts.RefreshCookie, "", -1) // any refresh cookie is invalid now, or belongs to an earlier login
 		return
 	}
 
@@ -27,19 +25,6 @@ func (g *Guard) SetCookie(w http.ResponseWriter, t sessions.Tokens) {
 }
 
 func secondsUntil(t time.Time) int { return max(int(time.Until(t)/time.Second), 1) }
-
-// Logout ends the session of a request and clears the cookies. It returns no error if the session had already ended.
-// After an error, the user may still be logged in.
-func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, opts *sessions.LogoutOptions) error {
-	for _, token := range append(g.tokens(r), g.refreshTokens(r)...) {
-		if _, err := g.sessions.Logout(r.Context(), token, opts); err != nil && !errors.Is(err, client.ErrToken) {
-			return err
-		}
-	}
-
-	g.ClearCookie(w)
-	return nil
-}
 
 // ClearCookie deletes the cookies from the browser.
 func (g *Guard) ClearCookie(w http.ResponseWriter) {

@@ -44,7 +44,7 @@ func Example() {
 	})))
 	mux.HandleFunc("/logout", func(w http.ResponseWriter, r *http.Request) {
 		if err := guard.Logout(w, r, nil); err != nil {
-			http.Error(w, "try again later", http.StatusServiceUnavailable)
+			http.Error(w, "you may still be logged in", http.StatusServiceUnavailable)
 		}
 	})
 

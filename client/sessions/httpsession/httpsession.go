@@ -12,7 +12,8 @@
 //	tokens, err := c.Sessions().Create(r.Context(), "alice", &sessions.CreateOptions{IP: ip, Device: device, RememberMe: true})
 //	if err == nil { guard.SetCookie(w, tokens) }
 //
-// The logout handler calls [Guard.Logout].
+// The logout handler calls [Guard.Logout]. A handler that rotates the session passes [Guard.Token] and [Guard.RefreshToken] to
+// [sessions.Service.Rotate], and the result to [Guard.SetCookie].
 //
 // With RememberMe, the browser also gets a cookie with a refresh token. When the access token has expired, the middleware
 // exchanges the refresh token and sets both cookies again, so the user stays logged in until the refresh token expires.
@@ -34,7 +35,8 @@ import (
 	"github.com/holdfastdb/holdfast/client/sessions"
 )
 
-// Sessions is the part of [sessions.Service] that a Guard uses.
+// Sessions is the part of [sessions.Service] that a Guard uses. If the value also has the method Get, [Guard.Logout] uses it
+// to confirm that the session of an unknown token no longer exists.
 type Sessions interface {
 	Validate(ctx context.Context, token string, opts *sessions.ValidateOptions) (sessions.Validation, error)
 	Refresh(ctx context.Context, refreshToken string, opts *sessions.RefreshOptions) (sessions.Tokens, error)
@@ -116,6 +118,8 @@ func New(service Sessions, opts *Options) *Guard {
 type authResult struct {
 	session *sessions.Session
 	token   string
+	// refreshToken is the new refresh token if the request has refreshed the session.
+	refreshToken string
 }
 
 type authResultKey struct{}
@@ -156,7 +160,7 @@ func (g *Guard) authenticate(w http.ResponseWriter, r *http.Request) (a authResu
 			return authResult{}, "", err
 		}
 		if v.Valid {
-			return authResult{v.Session, token}, "", nil
+			return authResult{session: v.Session, token: token}, "", nil
 		}
 		reason = v.Reason
 	}

@@ -38,7 +38,7 @@ func (a fakeSessions) Logout(_ context.Context, token string, _ *sessions.Logout
 	case !known:
 		return 0, client.ErrUnavailable
 	case !v.Valid:
-		return 0, client.ErrToken
+		return 0, nil // the session has already ended
 	}
 
 	delete(a, token)

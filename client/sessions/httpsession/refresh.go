@@ -30,10 +30,10 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 	for _, token := range g.refreshTokens(r) {
 		tokens, err := g.refresh(r, token)
 		if errors.Is(err, client.ErrToken) {
-			// Keep the cookie if the token only failed an IP or device binding check: the user may return to the bound network.
-			rejected = rejected || !strings.HasSuffix(err.Error(), "_mismatch")
+			rejected = rejected || isFinal(sessions.ReasonOf(err))
 			continue
-		} else if err != nil {
+		}
+		if err != nil {
 			return authResult{}, "", err
 		}
 
@@ -42,7 +42,7 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 		if err != nil || !v.Valid {
 			return authResult{}, v.Reason, err
 		}
-		return authResult{v.Session, tokens.Token}, "", nil
+		return authResult{v.Session, tokens.Token, tokens.RefreshToken}, "", nil
 	}
 
 	if rejected && reason != sessions.ReasonRotated { // a request that lost a race with a rotation must not delete the new cookie
@@ -51,6 +51,17 @@ func (g *Guard) refreshSession(w http.ResponseWriter, r *http.Request, reason se
 		g.setCookie(w, g.opts.RefreshCookie, "", -1)
 	}
 	return authResult{}, reason, nil
+}
+
+// isFinal reports whether a refresh token that was rejected for this reason is of no further use, so that its cookie can be deleted.
+func isFinal(reason sessions.Reason) bool {
+	switch reason {
+	case sessions.ReasonIP, sessions.ReasonDevice: // the user may return to the bound network or device
+		return false
+	case sessions.ReasonRotated: // if a thief rotated the session, the next use of the token revokes it
+		return false
+	}
+	return true
 }
 
 // refresh exchanges a refresh token. Concurrent requests with the same token, IP address and device share the result. The exchange

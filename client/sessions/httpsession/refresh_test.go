@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/client/sessions/httpsession"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // refreshableSessions is a fake of httpsession.Sessions in which the refresh token "refresh" can be exchanged for the access token
@@ -149,6 +150,25 @@ func TestRejectedRefreshTokenIsDeleted(t *testing.T) {
 		if got := cookiesOf(w); w.Code != want || !slices.Equal(got, []string{"session_refresh="}) {
 			t.Errorf("optional %v: got status %d and cookies %q, want %d and the refresh token deleted", optional, w.Code, got, want)
 		}
+	}
+}
+
+func TestRefreshTokenIsKeptWhileItIsOfUse(t *testing.T) {
+	for _, reason := range []sessions.Reason{sessions.ReasonIP, sessions.ReasonDevice, sessions.ReasonRotated} {
+		w := serve(httpsession.New(&refreshableSessions{err: tokenError(reason)}, nil), "session_refresh=refresh")
+		if got := cookiesOf(w); w.Code != http.StatusUnauthorized || len(got) != 0 {
+			t.Errorf("%s: got status %d and cookies %q, want 401 and none", reason, w.Code, got)
+		}
+	}
+}
+
+func TestRefreshTokenBelongsToSessionOfAccessToken(t *testing.T) {
+	own := tokenOf(sessiontoken.Refresh, 1)
+	r := httptest.NewRequest(http.MethodGet, "/", nil)
+	r.Header.Set("Cookie", "session="+tokenOf(sessiontoken.Access, 1)+"; session_refresh="+own+"; session_refresh="+tokenOf(sessiontoken.Refresh, 2))
+
+	if got := httpsession.New(known, nil).RefreshToken(r); got != own {
+		t.Errorf("got %q, want %q", got, own)
 	}
 }
 

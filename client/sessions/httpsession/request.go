@@ -7,6 +7,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/client/clientip"
 	"github.com/holdfastdb/holdfast/client/sessions"
+	"github.com/holdfastdb/holdfast/internal/protocol/sessions/sessiontoken"
 )
 
 // maxCookies is the maximum number of same-named cookies to try per request.
@@ -61,6 +62,31 @@ func (g *Guard) Token(r *http.Request) string {
 		return tokens[0]
 	}
 	return ""
+}
+
+// RefreshToken returns the refresh token that belongs to [Guard.Token], or "" if there is none. If Wrap has refreshed the session, it
+// returns the new token. Use it for [sessions.RotateOptions].
+func (g *Guard) RefreshToken(r *http.Request) string {
+	if a, _ := r.Context().Value(authResultKey{}).(authResult); a.refreshToken != "" {
+		return a.refreshToken
+	}
+
+	id := sessionIDOf(g.Token(r))
+	for _, token := range g.refreshTokens(r) {
+		if id != "" && sessionIDOf(token) == id {
+			return token
+		}
+	}
+	return ""
+}
+
+// sessionIDOf returns the id of the session that a token claims to belong to, or "" if the token is malformed.
+func sessionIDOf(token string) string {
+	t, err := sessiontoken.ParseAny(token, sessiontoken.Cluster{})
+	if err != nil {
+		return ""
+	}
+	return t.Session.String()
 }
 
 // Origin returns the IP address and the device of a request, as Wrap uses them for validations. Use it for

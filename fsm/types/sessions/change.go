@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"cmp"
 	"encoding/binary"
 	"fmt"
 
@@ -63,118 +62,6 @@ func touch(tx *fsm.Tx, req *TouchRequest) (*Count, error) {
 	}
 
 	return &c, nil
-}
-
-// RotateRequest replaces a session's tokens, for example when its user's privileges change. The old tokens become invalid
-// immediately, but can still be used to log out.
-type RotateRequest struct {
-	Session    Key
-	Token      Hash // the access token that the client presented
-	Access     Hash // the new access token
-	StepUpDone bool // the user has authenticated again, which completes a required step-up and unflags the session
-	// Family and Refresh are the new family secret and refresh token. They replace the session's refresh tokens, if it has any.
-	// Below fsm.RulesLevel both are zero, and the existing refresh tokens stay valid.
-	Family, Refresh Hash
-	// Profile replaces the session's profile unless it is empty. It requires Family.
-	Profile []byte
-	// Device replaces the device hash used for device limits, unless it is 0. It requires Family.
-	Device uint64
-}
-
-// Append appends the encoding.
-func (req *RotateRequest) Append(dst []byte) []byte {
-	dst = append(append(req.Session.Append(dst), req.Token[:]...), req.Access[:]...)
-	dst = append(dst, wire.Bit(req.StepUpDone, 1))
-	if req.Family == (Hash{}) {
-		return dst
-	}
-
-	dst = appendCiphertext(append(append(dst, req.Family[:]...), req.Refresh[:]...), req.Profile)
-	return binary.LittleEndian.AppendUint64(dst, req.Device)
-}
-
-// Decode decodes what Append encoded.
-func (req *RotateRequest) Decode(b []byte) error {
-	d := wire.NewDecoder(b)
-	req.Session, req.Token, req.Access = decodeKey(&d), decodeHash(&d), decodeHash(&d)
-	req.StepUpDone = d.Byte() == 1
-
-	if len(d.Rest()) > 0 {
-		req.Family, req.Refresh, req.Profile = decodeHash(&d), decodeHash(&d), decodeCiphertext(&d, MaxProfile)
-		req.Device = d.Uint64()
-		if req.Family == (Hash{}) {
-			d.Fail()
-		}
-	}
-	return d.Finish("rotate session")
-}
-
-func rotate(tx *fsm.Tx, req *RotateRequest) (*RefreshResult, error) {
-	r, err := loadSession(tx, req.Session)
-	if err != nil {
-		return nil, err
-	}
-
-	now := tx.Now()
-	if r == nil {
-		return &RefreshResult{Verdict: UnknownToken}, nil
-	}
-
-	switch verdict := r.accessVerdict(&req.Token, now); {
-	case verdict != Valid && verdict != StepUp:
-		return &RefreshResult{Verdict: verdict}, nil
-	case findToken(r.access.current, &req.Token) == nil: // tokens in their grace period can be used but not exchanged
-		return &RefreshResult{Verdict: Superseded}, nil
-	}
-
-	if req.Device != 0 && req.Device != r.device {
-		if err := r.changeDevice(tx, req.Session, req.Device); err != nil {
-			return nil, err
-		}
-	}
-
-	r.upgradeFormat()
-	// The new access token inherits the token line (see token.line) and the expiry of the presented token.
-	newToken := *findToken(r.access.current, &req.Token)
-	newToken.Hash = req.Access
-
-	if req.Family != (Hash{}) && r.refreshUntil != 0 {
-		r.replaced = append(r.replaced, hashPrefixOf(&r.family))
-		r.family = req.Family
-		r.refresh = ring{current: []token{{Hash: req.Refresh, line: newToken.line}}}
-	}
-
-	if len(req.Profile) > 0 {
-		r.profile = append([]byte(nil), req.Profile...)
-	}
-
-	// Unlike a refresh, a rotation grants no grace period.
-	r.retireAccess(now, func(*token) bool { return true })
-	r.flagged = r.flagged && !req.StepUpDone
-	r.access = ring{current: []token{newToken}}
-	r.stepUp = r.stepUp && !req.StepUpDone
-	r.lastSeen = now
-	r.issued = now
-	r.putChanged(tx, req.Session)
-	return &RefreshResult{Verdict: Valid, Until: cmp.Or(newToken.expiry, r.until), RefreshUntil: r.refreshUntil}, nil
-}
-
-// changeDevice sets the device hash in the session and in its user's record. The caller must store r.
-func (r *row) changeDevice(tx *fsm.Tx, k Key, device uint64) error {
-	u, err := loadUser(tx, k.User)
-	if err != nil {
-		return err
-	}
-
-	for i := range u.live {
-		if u.live[i].number == k.Number {
-			u.live[i].device = device
-		}
-	}
-
-	r.device = device
-	u.put(tx, k.User)
-	return nil
 }
 
 // SetAttributesRequest replaces a session's attributes, unless they have changed since Version was read.

@@ -78,6 +78,11 @@ func codecs() map[string]codec {
 				access: ring{tokensOf(0, sampleHash, otherHash), tokensOf(epoch+7+fsm.Time(DefaultGrace), otherHash)}, device: 1 << 63, login: 5, profile: []byte("sealed"),
 				refreshUntil: epoch + fsm.Time(day), family: otherHash, refresh: ring{tokensOf(0, otherHash), tokensOf(epoch+9+fsm.Time(DefaultGrace), sampleHash, otherHash)},
 			},
+			"proofs": &row{
+				kind: Web, impersonated: true, created: epoch, lastSeen: epoch, accessTTL: hour, until: epoch + fsm.Time(hour), issued: epoch, lines: 1,
+				access: ring{current: []token{{sampleHash, 1, 0}}}, proofs: []hashPrefix{{2, 7: 9}, {3}},
+				refreshUntil: epoch, family: otherHash, refresh: ring{exchanged: []token{{otherHash, 1, epoch + 5}}},
+			},
 			"lines": &row{
 				kind: Mobile, created: epoch, lastSeen: epoch + 300, accessTTL: hour, until: epoch + fsm.Time(hour), issued: epoch + 200, lines: 300,
 				access: ring{[]token{{sampleHash, 1, epoch + 9}, {otherHash, 300, 0}}, []token{{otherHash, 2, epoch + 5}}}, replaced: []hashPrefix{{1, 7: 8}},
@@ -95,9 +100,10 @@ func codecs() map[string]codec {
 			e, err := decodeEnded(b)
 			return &endedCodec{e}, err
 		}, Samples: map[string]encoder{
-			"some":   &endedCodec{ended{Mobile, Evicted, epoch, epoch + 300, epoch + 70_000, [8]byte{1, 7: 8}, []byte("sealed"), nil, 0, false}},
-			"lapsed": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true}},
-			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []hashPrefix{{2, 7: 9}, {3}}, 0, false}},
+			"some":   &endedCodec{ended{Mobile, Evicted, epoch, epoch + 300, epoch + 70_000, [8]byte{1, 7: 8}, []byte("sealed"), nil, 0, false, nil}},
+			"lapsed": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true, nil}},
+			"proofs": &endedCodec{ended{Web, Idle, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), nil, 7, true, []hashPrefix{{2, 7: 9}, {3}}}},
+			"others": &endedCodec{ended{Web, LoggedOut, epoch, epoch, epoch, [8]byte{1, 7: 8}, []byte("sealed"), []hashPrefix{{2, 7: 9}, {3}}, 0, false, nil}},
 		}},
 		"row_saved": rowCodec(decodeSaved, map[string]encoder{
 			"alive": &saved{until: epoch + 5, ciphertext: []byte("sealed")},
@@ -131,8 +137,9 @@ func requests() map[string]codec {
 		}),
 		"refresh_request": messageCodec[RefreshRequest](map[string]encoder{
 			"one":   &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, NextRefresh: Hash{2}},
-			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{0, MaxGrace, 300}, 0},
-			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{}, epoch},
+			"root":  &RefreshRequest{Session: sampleKey, Family: sampleHash, Token: otherHash, Access: Hash{1}, NextRefresh: Hash{2}, Root: Hash{3}},
+			"grace": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{0, MaxGrace, 300}, 0, Hash{}},
+			"again": &RefreshRequest{sampleKey, sampleHash, otherHash, Hash{1}, Hash{2}, [numKinds]fsm.Millis{}, epoch, Hash{}},
 		}),
 		"amend_request": messageCodec[AmendRequest](map[string]encoder{
 			"flag": &AmendRequest{sampleKey, true, []byte{}}, "profile": &AmendRequest{sampleKey, false, []byte("sealed")},
@@ -140,10 +147,17 @@ func requests() map[string]codec {
 		"rotate_request": messageCodec[RotateRequest](map[string]encoder{
 			"plain":  &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash},
 			"proved": &RotateRequest{Session: sampleKey, Token: sampleHash, Access: otherHash, StepUpDone: true},
-			"family": &RotateRequest{sampleKey, sampleHash, otherHash, true, Hash{1}, Hash{2}, []byte("sealed"), 7},
+			"family": &RotateRequest{
+				Session: sampleKey, Token: sampleHash, Access: otherHash, StepUpDone: true, Family: Hash{1}, Refresh: Hash{2}, Profile: []byte("sealed"), Device: 7,
+			},
+			"root": &RotateRequest{
+				Session: sampleKey, Token: sampleHash, Access: otherHash, Family: Hash{1}, Refresh: Hash{2}, Profile: []byte{},
+				Root: Hash{3}, OldFamily: Hash{4}, OldRefresh: Hash{5}, Grace: GracePeriods{0, MaxGrace, 300},
+			},
 		}),
 		"logout_request": messageCodec[LogoutRequest](map[string]encoder{
-			"session": &LogoutRequest{sampleKey, sampleHash, ThisSession}, "all": &LogoutRequest{sampleKey, sampleHash, Everywhere},
+			"session": &LogoutRequest{Session: sampleKey, Token: sampleHash, Scope: ThisSession}, "all": &LogoutRequest{Session: sampleKey, Token: sampleHash, Scope: Everywhere},
+			"root": &LogoutRequest{Session: sampleKey, Token: sampleHash, Root: otherHash},
 		}),
 		"revoke_request": messageCodec[RevokeRequest](map[string]encoder{"two": &RevokeRequest{Revoked, []Key{sampleKey, {}}}}),
 		"revoke_user_request": messageCodec[RevokeUserRequest](map[string]encoder{
@@ -267,6 +281,7 @@ func exercise(r *row) {
 	i := r.info(sampleKey)
 	i.Append(nil)
 	r.upgradeFormat()
+	r.addProof(&sampleHash)
 	r.retireLine(1, epoch, epoch+5)
 	r.access.add(sampleHash, 1)
 	r.hashPrefixes()

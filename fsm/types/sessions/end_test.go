@@ -38,8 +38,7 @@ func TestRevokeEndsOnlyListedSessions(t *testing.T) {
 	s.check()
 }
 
-// An expired session cannot be revoked. Its end reason remains the expiry.
-func TestExpiredSessionCannotBeRevoked(t *testing.T) {
+func TestRevokedSessionThatHadExpiredKeepsItsEndReason(t *testing.T) {
 	s := newShard(t)
 	l := s.create("ada", nil)
 	s.now += fsm.Time(30 * minute)
@@ -47,8 +46,6 @@ func TestExpiredSessionCannotBeRevoked(t *testing.T) {
 		t.Errorf("%d sessions were revoked, want 0", n)
 	}
 
-	s.wantVerdict(l, l.access, IdleExpired)
-	s.sweep()
 	s.wantEnded(l, Idle)
 }
 

@@ -20,8 +20,14 @@ type ended struct {
 	otherTokens       []hashPrefix // prefixes for the family secret and for older access tokens
 	login             uint64       // same as row.login
 	// mayLogOutOthers is set if the session timed out or was evicted. Its tokens can then be used once to log out the user's other
-	// sessions.
+	// sessions, unless a revocation or logout includes the session first.
 	mayLogOutOthers bool
+	proofs          []hashPrefix // same as row.proofs
+}
+
+// isRecent reports whether token is the session's last family secret or one of its most recent access tokens.
+func (e *ended) isRecent(token *Hash) bool {
+	return containsPrefix(append([]hashPrefix{e.newestToken}, e.otherTokens...), token)
 }
 
 // Flags in the first byte of an encoded history record. The low bits hold the Kind.
@@ -29,6 +35,8 @@ const (
 	endedOthers          = 0x80 // hash prefixes of other tokens follow
 	endedLogin           = 0x40 // a login hash follows
 	endedMayLogOutOthers = 0x20
+	endedProofs          = 0x10 // proofs follow
+	endedKindMask        = 0x0f
 )
 
 // historyRetention is how long an ended session stays in its user's history, in milliseconds (30 days).
@@ -36,7 +44,7 @@ const historyRetention fsm.Time = 30 * 24 * 3600 * 1000
 
 func (e *ended) append(dst []byte) []byte {
 	head := byte(e.kind) | wire.Bit(len(e.otherTokens) > 0, endedOthers) | wire.Bit(e.login != 0, endedLogin)
-	head |= wire.Bit(e.mayLogOutOthers, endedMayLogOutOthers)
+	head |= wire.Bit(e.mayLogOutOthers, endedMayLogOutOthers) | wire.Bit(len(e.proofs) > 0, endedProofs)
 	dst = append(dst, head, byte(e.reason))
 	dst = binary.AppendVarint(dst, int64(e.created))
 	dst = appendTime(dst, e.lastSeen, e.created)
@@ -50,16 +58,21 @@ func (e *ended) append(dst []byte) []byte {
 	if e.login != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, e.login)
 	}
+	if len(e.proofs) > 0 {
+		dst = appendProofs(dst, e.proofs)
+	}
 	return dst
 }
 
 func decodeEnded(b []byte) (e ended, err error) {
 	d := wire.NewDecoder(b)
 	head := d.Byte()
-	e.kind, e.reason = Kind(head&^(endedOthers|endedLogin|endedMayLogOutOthers)), Reason(d.Byte())
+	e.kind = Kind(head & endedKindMask)
+	e.reason = Reason(d.Byte())
 	e.mayLogOutOthers = head&endedMayLogOutOthers != 0
 	e.created = fsm.Time(d.Varint())
-	e.lastSeen, e.endedAt = decodeTime(&d, e.created), decodeTime(&d, e.created)
+	e.lastSeen = decodeTime(&d, e.created)
+	e.endedAt = decodeTime(&d, e.created)
 	copy(e.newestToken[:], d.Bytes(len(e.newestToken)))
 	e.profile = decodeCiphertext(&d, MaxProfile)
 
@@ -73,6 +86,10 @@ func decodeEnded(b []byte) (e ended, err error) {
 		if e.login = d.Uint64(); e.login == 0 {
 			d.Fail()
 		}
+	}
+
+	if head&endedProofs != 0 {
+		e.proofs = decodeProofs(&d)
 	}
 
 	if e.kind < Web || e.kind > numKinds || e.reason < LoggedOut || e.reason > numReasons {
@@ -120,6 +137,8 @@ func moveToHistory(tx *fsm.Tx, u *user, k Key, r *row, reason Reason) error {
 
 	r.upgradeFormat()
 	e.otherTokens = r.hashPrefixes()
+	e.proofs = r.proofs
+
 	key := k.storageKey(prefixEnded)
 	tx.Set(key, e.append(nil))
 	tx.ExpireAt(key, sweepAt(tx, tx.Now()+historyRetention))

@@ -10,8 +10,9 @@ import (
 // gets the same result.
 type LogoutRequest struct {
 	Session Key
-	Token   Hash // hash of an access token, or of the secret that all refresh tokens of the session share
+	Token   Hash // hash of an access token, or of a refresh token's family secret
 	Scope   Scope
+	Root    Hash // hash of the token's root; requires ProofLevel
 }
 
 // Scope determines which other sessions a logout ends. The values are stored and must not change.
@@ -26,13 +27,23 @@ const (
 
 // Append appends the encoding.
 func (req *LogoutRequest) Append(dst []byte) []byte {
-	return append(append(req.Session.Append(dst), req.Token[:]...), byte(req.Scope))
+	dst = append(append(req.Session.Append(dst), req.Token[:]...), byte(req.Scope))
+	if req.Root != (Hash{}) {
+		dst = append(dst, req.Root[:]...)
+	}
+	return dst
 }
 
 // Decode decodes what Append encoded.
 func (req *LogoutRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
-	req.Session, req.Token, req.Scope = decodeKey(&d), decodeHash(&d), Scope(d.Byte())
+	req.Session = decodeKey(&d)
+	req.Token = decodeHash(&d)
+	req.Scope = Scope(d.Byte())
+	if len(d.Rest()) > 0 {
+		req.Root = decodeRoot(&d)
+	}
+
 	if req.Scope > Everywhere {
 		d.Fail()
 	}
@@ -64,24 +75,18 @@ func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 		return nil, err
 	}
 	if r == nil {
-		info, err := validateEnded(tx, &ValidateRequest{Session: req.Session, Token: req.Token})
-		if err != nil {
-			return nil, err
-		}
-		if info.Verdict == Ended && req.Scope != ThisSession && tx.Level() >= fsm.RulesLevel {
-			return logoutOthers(tx, req)
-		}
-		return &LogoutResult{Verdict: info.Verdict}, nil
+		return logoutEnded(tx, req)
 	}
 
 	result := &LogoutResult{Verdict: r.accessVerdict(&req.Token, tx.Now())}
-	if result.Verdict == Superseded || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
+	isReplaced := result.Verdict == Superseded || (result.Verdict == UnknownToken && r.hasReplaced(&req.Token, &req.Root))
+	if isReplaced || (r.refreshUntil != 0 && equalHashes(&r.family, &req.Token)) {
 		result.Verdict = Valid // any token that the session has issued may end it
 	}
 
 	var ended *Count
 	switch {
-	case result.Verdict == UnknownToken || result.Verdict == Superseded:
+	case result.Verdict == UnknownToken:
 		return result, nil
 	case req.Scope == Everywhere:
 		ended, err = revokeUser(tx, &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut})
@@ -99,22 +104,27 @@ func logout(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 	return result, nil
 }
 
-// logoutOthers ends the other sessions in a logout's scope when the token's own session has already ended. This is allowed only
-// once, and only if that session timed out or was evicted. Otherwise a stolen token could keep logging its user out for as long as
-// the session stays in the history.
-func logoutOthers(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
+// logoutEnded executes a logout with the token of a session that has already ended. The token may end the other sessions in the
+// logout's scope only once, and only if its session timed out or was evicted. Otherwise a stolen token could keep logging its user
+// out for as long as the session stays in the history.
+func logoutEnded(tx *fsm.Tx, req *LogoutRequest) (*LogoutResult, error) {
 	e, err := viewEnded(tx, req.Session)
 	if err != nil {
 		return nil, err
 	}
+	if e == nil || !e.hasIssued(&req.Token, &req.Root) {
+		return &LogoutResult{Verdict: UnknownToken}, nil
+	}
 
 	result := &LogoutResult{Verdict: Ended}
-
 	others := &RevokeUserRequest{User: req.Session.User, Reason: LoggedOut}
 	if req.Scope == WholeLogin {
-		if others.Login = e.login; e.login == 0 {
-			return result, nil
-		}
+		others.Login = e.login
+	}
+
+	includesOthers := req.Scope == Everywhere || others.Login != 0
+	if !includesOthers || tx.Level() < fsm.RulesLevel {
+		return result, revokeEnded(tx, req.Session, 0)
 	}
 
 	if !e.mayLogOutOthers {

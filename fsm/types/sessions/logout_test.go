@@ -33,7 +33,7 @@ func TestLogoutAcceptsAnyIssuedToken(t *testing.T) {
 			s.now += fsm.Time(DefaultGrace)
 
 			for ended := range 2 {
-				r := must[LogoutResult](s, s.do(OpLogout, &LogoutRequest{l.Key, h, ThisSession}))
+				r := must[LogoutResult](s, s.do(OpLogout, &LogoutRequest{Session: l.Key, Token: h, Scope: ThisSession}))
 				if r.Verdict == UnknownToken || r.Verdict == Superseded || int(r.Ended.N) != 1-ended {
 					t.Errorf("logout %d = %+v, want the token accepted and only the first logout to end a session", ended+1, r)
 				}
@@ -54,7 +54,7 @@ func TestLogoutRejectsTokensOfOtherSessions(t *testing.T) {
 
 	for _, h := range []Hash{other.access, other.family, l.refresh, s.secret(), {}} {
 		for _, one := range []*client{l, plain} {
-			if r := must[LogoutResult](s, s.do(OpLogout, &LogoutRequest{one.Key, h, Everywhere})); r.Verdict != UnknownToken || r.Ended.N != 0 {
+			if r := must[LogoutResult](s, s.do(OpLogout, &LogoutRequest{Session: one.Key, Token: h, Scope: Everywhere})); r.Verdict != UnknownToken || r.Ended.N != 0 {
 				t.Errorf("logout with token %x = %+v, want UnknownToken", h[:8], r)
 			}
 		}

@@ -106,7 +106,7 @@ const minInfoBytes = KeyBytes + 20
 func (r *row) info(k Key) Info {
 	return Info{
 		Session: k, Verdict: Valid, Kind: r.kind, Flagged: r.flagged, StepUp: r.stepUp, Created: r.created, LastSeen: r.lastSeen,
-		Until: r.accessExpiry(), RefreshUntil: r.refreshUntil, IdleTimeout: r.idleTimeout, Login: r.login, Profile: r.profile,
+		Until: r.accessExpiry(), RefreshUntil: r.refreshExpiry(), IdleTimeout: r.idleTimeout, Login: r.login, Profile: r.profile,
 	}
 }
 
@@ -182,10 +182,10 @@ type reader interface{ Get([]byte) ([]byte, error) }
 // UnknownToken.
 func validateEnded(v reader, req *ValidateRequest) (*Info, error) {
 	e, err := viewEnded(v, req.Session)
-	if err != nil || e == nil {
-		return &Info{Verdict: UnknownToken}, err
+	if err != nil {
+		return nil, err
 	}
-	if !containsPrefix(append([]hashPrefix{e.newestToken}, e.otherTokens...), &req.Token) {
+	if e == nil || !e.isRecent(&req.Token) {
 		return &Info{Verdict: UnknownToken}, nil
 	}
 

@@ -16,11 +16,34 @@ type RefreshRequest struct {
 	Session             Key
 	Family, Token       Hash // presented by the client
 	Access, NextRefresh Hash // the new access token and refresh token
-	// Grace is how long the exchanged tokens stay valid. There is one value per Kind, because only the shard knows the session's
-	// kind. 0 selects the default grace period.
-	Grace [numKinds]fsm.Millis
+	// Grace is how long the exchanged tokens stay valid.
+	Grace GracePeriods
 	// FirstAttemptAt is when this refresh was first executed, if the request is a retry after a lost response. Otherwise it is 0.
 	FirstAttemptAt fsm.Time
+	// Root is the root of Token, which the new tokens share. It requires ProofLevel.
+	Root Hash
+}
+
+// GracePeriods holds one grace period per Kind, because only the shard knows a session's kind. 0 selects DefaultGrace.
+type GracePeriods [numKinds]fsm.Millis
+
+// end returns when a grace period that begins at start ends for a session of the given kind.
+func (g *GracePeriods) end(kind Kind, start fsm.Time) fsm.Time {
+	return start + fsm.Time(cmp.Or(g[kind-1], DefaultGrace))
+}
+
+func (g *GracePeriods) append(dst []byte) []byte {
+	for _, grace := range g {
+		dst = appendMillis(dst, grace)
+	}
+	return dst
+}
+
+func decodeGracePeriods(d *wire.Decoder) (g GracePeriods) {
+	for i := range g {
+		g[i] = d.InRange(0, MaxGrace)
+	}
+	return g
 }
 
 // Append appends the encoding.
@@ -34,29 +57,34 @@ func (req *RefreshRequest) Append(dst []byte) []byte {
 		return dst
 	}
 
-	for _, grace := range req.Grace {
-		dst = appendMillis(dst, grace)
+	dst = binary.AppendVarint(req.Grace.append(dst), int64(req.FirstAttemptAt))
+	if req.Root != (Hash{}) {
+		dst = append(dst, req.Root[:]...)
 	}
-	return binary.AppendVarint(dst, int64(req.FirstAttemptAt))
+	return dst
 }
 
-// hasOptionalFields reports whether Grace or FirstAttemptAt is set. They are encoded only in that case.
+// hasOptionalFields reports whether Grace, FirstAttemptAt or Root is set. They are encoded only in that case.
 func (req *RefreshRequest) hasOptionalFields() bool {
-	return req.Grace != [numKinds]fsm.Millis{} || req.FirstAttemptAt != 0
+	return req.Grace != GracePeriods{} || req.FirstAttemptAt != 0 || req.Root != Hash{}
 }
 
 // Decode decodes what Append encoded.
 func (req *RefreshRequest) Decode(b []byte) error {
 	d := wire.NewDecoder(b)
 	req.Session = decodeKey(&d)
-	req.Family, req.Token, req.Access, req.NextRefresh = decodeHash(&d), decodeHash(&d), decodeHash(&d), decodeHash(&d)
+	for _, h := range [...]*Hash{&req.Family, &req.Token, &req.Access, &req.NextRefresh} {
+		*h = decodeHash(&d)
+	}
 
 	if len(d.Rest()) > 0 {
-		for i := range req.Grace {
-			req.Grace[i] = d.InRange(0, MaxGrace)
+		req.Grace = decodeGracePeriods(&d)
+		req.FirstAttemptAt = fsm.Time(d.Varint())
+		if len(d.Rest()) > 0 {
+			req.Root = decodeRoot(&d)
 		}
 
-		if req.FirstAttemptAt = fsm.Time(d.Varint()); !req.hasOptionalFields() {
+		if !req.hasOptionalFields() {
 			d.Fail()
 		}
 	}
@@ -101,11 +129,10 @@ func (r *RefreshResult) Decode(b []byte) error {
 	return d.Finish("refreshed session")
 }
 
-// familyVerdict returns the verdict that rejects a refresh token family at time t, or 0 if the family is accepted. r is nil for an ended
-// session.
+// familyVerdict returns the verdict that rejects a refresh token family at time t, or 0 if the family is accepted.
 func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 	switch {
-	case r == nil || r.refreshUntil == 0:
+	case r.refreshUntil == 0:
 		return UnknownToken
 	case !equalHashes(&r.family, family) && containsPrefix(r.replaced, family):
 		return Superseded
@@ -117,35 +144,77 @@ func (r *row) familyVerdict(family *Hash, t fsm.Time) Verdict {
 	return 0
 }
 
+// refreshVerdict returns the verdict on a refresh token at time t. The token consists of a family secret and its own secret, and root
+// is the hash of a root that the client holds. The verdict is ReusedToken for every replaced token whose grace period has ended,
+// whether a refresh or a rotation replaced it.
+func (r *row) refreshVerdict(family, secret, root *Hash, t fsm.Time) Verdict {
+	isCurrentFamily := equalHashes(&r.family, family)
+	isKnown := findToken(r.refresh.current, secret) != nil || r.refresh.inGracePeriod(secret, t)
+
+	switch {
+	case r.refreshUntil == 0 || (!isCurrentFamily && !r.hasReplaced(family, root)):
+		return UnknownToken
+	case r.expiryReason(t) != 0:
+		return LifetimeExpired
+	case !isKnown && !inject.On(inject.AcceptReusedToken):
+		return ReusedToken
+	case !isCurrentFamily:
+		return Superseded
+	case t >= r.refreshUntil:
+		return LifetimeExpired
+	}
+	return Valid
+}
+
+// legacyRefreshVerdict is refreshVerdict for commands below ProofLevel, for which neither a token from before a rotation nor one
+// that a full ring may have dropped counts as reused.
+func (r *row) legacyRefreshVerdict(tx *fsm.Tx, req *RefreshRequest) Verdict {
+	switch rejection := r.familyVerdict(&req.Family, tx.Now()); {
+	case rejection == Superseded && tx.Level() < fsm.RulesLevel:
+		return UnknownToken
+	case rejection != 0:
+		return rejection
+	}
+
+	verdict := r.refreshVerdict(&req.Family, &req.Token, &req.Root, tx.Now())
+	if verdict == ReusedToken && req.FirstAttemptAt == 0 && r.refresh.mayHaveOverflowed(tx) {
+		return Superseded
+	}
+	return verdict
+}
+
 func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
-	r, err := loadSession(tx, req.Session)
+	r, err := loadForExchange(tx, req.Session, &req.Root)
 	if err != nil {
 		return nil, err
 	}
-
-	now := tx.Now()
-	if rejection := r.familyVerdict(&req.Family, now); rejection != 0 {
-		switch {
-		case rejection != Superseded:
-		case tx.Level() < fsm.RulesLevel:
-			rejection = UnknownToken
-		case req.FirstAttemptAt != 0:
-			return nil, errExchanged
-		}
-		return &RefreshResult{Verdict: rejection}, nil
+	if r == nil {
+		return rejectEnded(tx, req.Session, &req.Family, &req.Root)
 	}
 
-	// The family matches, but the token is neither current nor in its grace period. Treat that as reuse, unless the token may have
-	// been dropped from a full ring or the request is a retry.
-	if findToken(r.refresh.current, &req.Token) == nil && !r.refresh.inGracePeriod(&req.Token, now) && !inject.On(inject.AcceptReusedToken) {
-		switch {
-		case req.FirstAttemptAt == 0 && r.refresh.mayHaveOverflowed(tx):
-			return &RefreshResult{Verdict: Superseded}, nil
-		case req.FirstAttemptAt == 0:
-			return endOnReuse(tx, req.Session, r)
-		case req.FirstAttemptAt < r.issued:
+	now := tx.Now()
+	withProofs := usesProofs(tx, &req.Root)
+	var verdict Verdict
+	if withProofs {
+		verdict = r.refreshVerdict(&req.Family, &req.Token, &req.Root, now)
+	} else {
+		verdict = r.legacyRefreshVerdict(tx, req)
+	}
+
+	// A retry presents the token that its first attempt replaced, which is not reuse. It gets new tokens unless there has been
+	// another exchange since.
+	if req.FirstAttemptAt != 0 && (verdict == ReusedToken || verdict == Superseded) {
+		if !equalHashes(&r.family, &req.Family) || req.FirstAttemptAt < r.issued {
 			return nil, errExchanged
 		}
+		verdict = cmp.Or(r.familyVerdict(&req.Family, now), Valid)
+	}
+
+	if verdict == ReusedToken {
+		return endOnReuse(tx, req.Session, r)
+	}
+	if verdict != Valid {
+		return &RefreshResult{Verdict: verdict}, nil
 	}
 
 	// A retry must not retire the oldest line, which may hold the tokens that the client has received.
@@ -154,7 +223,12 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 	}
 
 	r.upgradeFormat()
-	for i := range r.access.current { // pin the expiry of existing tokens, because finishRefresh extends r.until
+	if withProofs {
+		r.addProof(&req.Root)
+	}
+
+	// Pin the expiry of existing tokens, because finishRefresh extends r.until.
+	for i := range r.access.current {
 		if r.access.current[i].expiry == 0 {
 			r.access.current[i].expiry = r.until
 		}
@@ -163,7 +237,7 @@ func refresh(tx *fsm.Tx, req *RefreshRequest) (*RefreshResult, error) {
 		}
 	}
 
-	graceEnd := now + fsm.Time(cmp.Or(req.Grace[r.kind-1], DefaultGrace))
+	graceEnd := req.Grace.end(r.kind, now)
 
 	// If the token was already exchanged, by a concurrent request or by one whose response was lost, start a new token line so that both
 	// clients can continue.
@@ -193,7 +267,7 @@ func (r *row) retireLine(line uint32, now, graceEnd fsm.Time) {
 	r.retireAccess(graceEnd, func(t *token) bool { return t.line == line || (t.expiry != 0 && t.expiry <= now) })
 }
 
-// retireAccess retires access tokens and keeps their hash prefixes, so that their holders can still log out.
+// retireAccess retires access tokens and keeps the hash prefixes of the most recent ones.
 func (r *row) retireAccess(graceEnd fsm.Time, match func(*token) bool) {
 	for _, t := range r.access.retire(graceEnd, match) {
 		r.replaced = append(r.replaced, hashPrefixOf(&t.Hash))
@@ -274,12 +348,15 @@ func (r *FoundResult) Decode(b []byte) error {
 
 func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {
 	r, err := loadSession(tx, req.Session)
-	if err != nil || r == nil {
-		return &FoundResult{}, err
+	if err != nil {
+		return nil, err
+	}
+	if r == nil {
+		return &FoundResult{}, nil
 	}
 
 	withRefresh := req.Refresh != Hash{}
-	if withRefresh && r.refreshUntil == 0 {
+	if withRefresh && !r.isRefreshable() {
 		return nil, fsm.Errorf(fsm.Conflict, "the session has no refresh tokens")
 	}
 	if req.At < r.issued {
@@ -293,18 +370,24 @@ func reissue(tx *fsm.Tx, req *ReissueRequest) (*FoundResult, error) {
 	}
 
 	r.upgradeFormat()
-	line := uint32(0)
+	newToken := token{Hash: req.Access}
 	if n := len(r.access.current); n > 0 {
-		line = r.access.current[n-1].line
+		lost := r.access.current[n-1]
+		newToken.line = lost.line
+
+		// The token of a rotation can expire before r.until, and repeating the request must not extend it.
+		if tx.Level() >= ProofLevel {
+			newToken.expiry = lost.expiry
+		}
 	}
 
 	if withRefresh {
 		r.lines++
-		line = r.lines
-		r.refresh.add(req.Refresh, line)
+		newToken.line = r.lines
+		r.refresh.add(req.Refresh, newToken.line)
 	}
 
-	r.access.add(req.Access, line)
+	r.access.current = append(r.access.current, newToken)
 	r.put(tx, req.Session)
 	return &FoundResult{true}, nil
 }

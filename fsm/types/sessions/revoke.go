@@ -24,7 +24,7 @@ func endSession(tx *fsm.Tx, k Key, r *row, reason Reason) error {
 	return nil
 }
 
-// RevokeRequest revokes the listed sessions, which may belong to different users. It ignores sessions that are unknown or have ended.
+// RevokeRequest revokes the listed sessions, which may belong to different users. It counts only the active ones.
 type RevokeRequest struct {
 	Reason   Reason
 	Sessions []Key
@@ -83,6 +83,9 @@ func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 			return nil, err
 		}
 		if r == nil {
+			if err := revokeInactive(tx, k); err != nil {
+				return nil, err
+			}
 			continue
 		}
 
@@ -97,6 +100,44 @@ func revoke(tx *fsm.Tx, req *RevokeRequest) (*Count, error) {
 	}
 
 	return &c, nil
+}
+
+// revokeInactive revokes a session that has ended, or has expired and is waiting to be swept. The session may be unknown.
+func revokeInactive(tx *fsm.Tx, k Key) error {
+	if tx.Level() < ProofLevel {
+		return nil
+	}
+
+	expired, err := readSession(tx, k)
+	if err != nil {
+		return err
+	}
+	if expired != nil {
+		if err := endSession(tx, k, expired, expired.expiryReason(tx.Now())); err != nil {
+			return err
+		}
+	}
+
+	return revokeEnded(tx, k, 0)
+}
+
+// revokeEnded takes the last right from the tokens of an ended session, that of logging out the user's other sessions. If login is
+// not 0, it does so only if the session belongs to that login.
+func revokeEnded(tx *fsm.Tx, k Key, login uint64) error {
+	if tx.Level() < ProofLevel {
+		return nil
+	}
+
+	e, err := viewEnded(tx, k)
+	if err != nil {
+		return err
+	}
+
+	if e != nil && e.mayLogOutOthers && (login == 0 || e.login == login) {
+		e.mayLogOutOthers = false
+		tx.Set(k.storageKey(prefixEnded), e.append(nil))
+	}
+	return nil
 }
 
 // RevokeUserRequest ends all sessions of a user, or those of one login.
@@ -145,6 +186,12 @@ func revokeUser(tx *fsm.Tx, req *RevokeUserRequest) (*Count, error) {
 		}
 
 		if err := moveToHistory(tx, u, k, r, reason); err != nil {
+			return nil, err
+		}
+	}
+
+	for _, number := range u.ended {
+		if err := revokeEnded(tx, Key{req.User, number}, req.Login); err != nil {
 			return nil, err
 		}
 	}

@@ -53,7 +53,7 @@ func (r *ring) inGracePeriod(h *Hash, t fsm.Time) bool {
 
 // mayHaveOverflowed reports whether the ring may have dropped valid tokens because it was full, in which case an unknown token is no
 // evidence of theft. From fsm.RulesLevel on, reaching maxLines is not treated as an overflow, because an attacker could keep the ring
-// at that limit to evade reuse detection.
+// at that limit to evade reuse detection. For the same reason, commands from ProofLevel on make no exception at all.
 func (r *ring) mayHaveOverflowed(tx *fsm.Tx) bool {
 	if len(r.current) >= maxLines && tx.Level() < fsm.RulesLevel {
 		return true

@@ -23,13 +23,14 @@ type row struct {
 	issued            fsm.Time   // when tokens were last issued in exchange for others, or when the session was created
 	access            ring
 	lines             uint32       // number of token lines started so far; 0 in the legacy format
-	replaced          []hashPrefix // replaced access tokens and family secrets; their holders may still log out
+	replaced          []hashPrefix // the most recently replaced access tokens and family secrets, for the verdict Superseded
+	proofs            []hashPrefix // recognize all replaced tokens; empty until the first exchange at ProofLevel
 	device            uint64       // hash of the device's fingerprint, or 0 if unknown
 	login             uint64       // hash of the login's name, or 0 if the session belongs to none
 	profile           []byte       // encrypted: user, device and address
 
-	refreshUntil fsm.Time // expiry of the refresh tokens, or 0 if it has none
-	family       Hash     // hash of the secret that all its refresh tokens share
+	refreshUntil fsm.Time // expiry of the refresh tokens, or 0 if it never had any
+	family       Hash     // hash of the secret that its current refresh tokens share
 	refresh      ring
 }
 
@@ -41,6 +42,17 @@ func (r *row) accessExpiry() fsm.Time {
 	return r.until
 }
 
+// isRefreshable reports whether the session has refresh tokens. It loses them in a rotation that presents none.
+func (r *row) isRefreshable() bool { return len(r.refresh.current) > 0 }
+
+// refreshExpiry returns when the refresh tokens expire, or 0 if the session has none.
+func (r *row) refreshExpiry() fsm.Time {
+	if !r.isRefreshable() {
+		return 0
+	}
+	return r.refreshUntil
+}
+
 // expiry returns when the session expires without further use.
 func (r *row) expiry() fsm.Time { return max(r.accessExpiry(), r.refreshUntil) }
 
@@ -49,7 +61,7 @@ func (r *row) expiryReason(t fsm.Time) Reason {
 	switch {
 	case t < r.expiry():
 		return 0
-	case r.refreshUntil == 0 && r.accessExpiry() < r.until:
+	case !r.isRefreshable() && r.accessExpiry() < r.until:
 		return Idle
 	}
 	return Expired
@@ -71,6 +83,12 @@ const (
 const (
 	rowReplaced   = 0x04
 	rowLinesShift = 3
+)
+
+// Bits of the trailer, a byte at the end of an encoded row that is omitted if it is 0.
+const (
+	rowImpersonated = 0x01
+	rowProofs       = 0x02 // the proofs follow the trailer
 )
 
 // Append implements fsm.Row. Times are encoded relative to created. A legacy row has its kind in the first byte; all other rows
@@ -116,8 +134,11 @@ func (r *row) Append(dst []byte) []byte {
 		dst = r.appendRing(dst, &r.refresh)
 	}
 
-	if r.impersonated {
-		dst = append(dst, 1)
+	if trailer := wire.Bit(r.impersonated, rowImpersonated) | wire.Bit(len(r.proofs) > 0, rowProofs); trailer != 0 {
+		dst = append(dst, trailer)
+	}
+	if len(r.proofs) > 0 {
+		dst = appendProofs(dst, r.proofs)
 	}
 	return dst
 }
@@ -174,13 +195,25 @@ func decodeRow(b []byte) (fsm.Row, error) {
 		r.refresh = r.decodeRing(&d)
 	}
 
-	if r.impersonated = len(d.Rest()) > 0; r.impersonated && d.Byte() != 1 {
-		d.Fail()
+	if len(d.Rest()) > 0 {
+		r.decodeTrailer(&d)
 	}
 	if r.kind < Web || r.kind > numKinds || r.idleTimeout < 0 || r.accessTTL < 0 {
 		d.Fail()
 	}
 	return r, d.Finish("session")
+}
+
+func (r *row) decodeTrailer(d *wire.Decoder) {
+	trailer := d.Byte()
+	if trailer == 0 || trailer&^(rowImpersonated|rowProofs) != 0 {
+		d.Fail()
+	}
+
+	r.impersonated = trailer&rowImpersonated != 0
+	if trailer&rowProofs != 0 {
+		r.proofs = decodeProofs(d)
+	}
 }
 
 func (r *row) decodeRing(d *wire.Decoder) ring {
@@ -207,6 +240,15 @@ func loadSession(tx *fsm.Tx, k Key) (*row, error) {
 		return nil, nil // the next sweep ends it
 	}
 	return r, err
+}
+
+// loadForExchange returns the session for a refresh or rotation. From ProofLevel on, it also returns an expired session, so that the
+// client learns why its token is rejected.
+func loadForExchange(tx *fsm.Tx, k Key, root *Hash) (*row, error) {
+	if usesProofs(tx, root) {
+		return readSession(tx, k)
+	}
+	return loadSession(tx, k)
 }
 
 func (r *row) put(tx *fsm.Tx, k Key) { tx.PutRow(k.storageKey(prefixSession), r) }

@@ -8,7 +8,9 @@
 // # Terms
 //
 //   - A session has short-lived access tokens and, optionally, refresh tokens that a client exchanges for new tokens.
-//   - A token family is the set of a session's refresh tokens. They share a secret, which makes reuse detectable.
+//   - A token family is the set of a session's refresh tokens since its last rotation. They share a secret.
+//   - A root is the half of a token's secret that the token passes on when it is exchanged.
+//   - A proof is a short hash, usually of a root, by which a session recognizes tokens that it has replaced.
 //   - A token line is the chain of tokens that one holder, such as a browser tab, obtains through successive refreshes.
 //   - A profile is the encrypted description of a session's user, device and IP address.
 //   - A login is a client-chosen name that groups sessions for single logout.
@@ -18,18 +20,21 @@
 // # Files
 //
 // sessions.go has the table of operations, and key.go the key layout. The stored records are in row.go (a session), ring.go (its
-// tokens), legacy.go (the legacy session format), user.go (a user's record), ended.go (the history) and counts.go (statistics).
+// tokens), proof.go (its replaced tokens), legacy.go (the legacy session format), user.go (a user's record), ended.go (the history)
+// and counts.go (statistics).
 //
-// The commands are in create.go, refresh.go, revoke.go, logout.go and change.go, and the queries in query.go. saved.go stores the
-// sessions of frameworks that generate their own tokens. outbox.go queues back-channel logout notices. load.go and split.go move
-// rows to other shards, and rewind.go adjusts their timestamps.
+// The commands are in create.go, refresh.go, rotate.go, revoke.go, logout.go and change.go, and the queries in query.go. saved.go
+// stores the sessions of frameworks that generate their own tokens. outbox.go queues back-channel logout notices. load.go and
+// split.go move rows to other shards, and rewind.go adjusts their timestamps.
 //
 // # Invariants
 //
 //   - An ended session never becomes valid again. Session numbers are never reused, and only create adds sessions. A saved
 //     session that was dropped leaves a tombstone until it would have expired.
 //   - A user never has more sessions or devices than the limits in the last successful CreateRequest.
-//   - If a refresh token is used after the grace period that follows its exchange, its session ends.
+//   - Every token that a session has issued can end it.
+//   - An access token is never exchanged for a refresh token, or for an access token that expires later.
+//   - If a refresh token is used after the grace period that follows its replacement, its session ends.
 package sessions
 
 import (

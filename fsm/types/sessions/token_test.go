@@ -334,8 +334,8 @@ func TestRefreshDropsOldestLinesOverLimit(t *testing.T) {
 	}
 }
 
-// The request is rejected but the session stays valid, because an overflowing ring is no evidence of theft.
-func TestTokenDroppedFromFullRingIsNotTreatedAsReuse(t *testing.T) {
+// A command from below ProofLevel replays as it was executed: the request is rejected, but the session stays valid.
+func TestTokenDroppedFromFullRingIsNotReuseWithoutRoot(t *testing.T) {
 	s := newShard(t)
 	l := s.create("bob", withRefreshTokens)
 	first := l.refresh
@@ -364,7 +364,7 @@ func TestGracePeriodDependsOnKind(t *testing.T) {
 			s := newShard(t)
 			l := s.create("ada", func(req *CreateRequest) { withRefreshTokens(req); req.Kind = Kind(i + 1) })
 			for range 2 {
-				req := &RefreshRequest{l.Key, l.family, l.refresh, s.secret(), s.secret(), graces, 0}
+				req := &RefreshRequest{l.Key, l.family, l.refresh, s.secret(), s.secret(), graces, 0, Hash{}}
 				r := must[RefreshResult](s, s.do(OpRefresh, req))
 				if s.now != epoch && r.Verdict != want {
 					t.Errorf("kind %d: refresh after %d ms = %+v, want Valid only within the grace period", i+1, wait, r)
@@ -400,7 +400,7 @@ func TestRefreshRetryAfterLostResponse(t *testing.T) {
 		}
 
 		s.now += fsm.Time(test.wait)
-		req := &RefreshRequest{l.Key, l.family, token, s.secret(), s.secret(), [numKinds]fsm.Millis{}, at}
+		req := &RefreshRequest{l.Key, l.family, token, s.secret(), s.secret(), [numKinds]fsm.Millis{}, at, Hash{}}
 
 		r := s.do(OpRefresh, req)
 		if r.Code != test.code {

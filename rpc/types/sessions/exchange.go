@@ -27,6 +27,19 @@ type tokens struct {
 	hasRefresh      bool // whether there is a refresh token
 }
 
+// successorsOf generates the secrets of the tokens that are issued in exchange for old.
+func successorsOf(old *sessiontoken.Token) tokens {
+	return tokens{cluster: old.Cluster, access: old.Secret.Successor(secret()), refresh: old.Secret.Successor(secret())}
+}
+
+// rootOf returns the hash of a token's root for a command, or zero if some nodes could not decode a command that has it.
+func (s *service) rootOf(token *sessiontoken.Token) sessions.Hash {
+	if !serve.AllHaveLevel(s.node, sessions.ProofLevel) {
+		return sessions.Hash{}
+	}
+	return token.Secret.RootHash()
+}
+
 // message encodes the tokens of session k as an API response.
 func (t *tokens) message(k sessions.Key, until, refreshUntil fsm.Time) *pb.SessionTokens {
 	id := idOf(k)
@@ -97,11 +110,14 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.RequestId
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
 	return s.planExchange(who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
-		t := tokens{cluster: old.Cluster, access: secret(), refresh: secret(), family: old.Family, hasRefresh: true}
+		t := successorsOf(&old)
+		t.family = old.Family
+		t.hasRefresh = true
+
 		cmd := sessions.RefreshRequest{
 			Session: k, Family: old.Family.Hash(), Token: old.Secret.Hash(), Access: t.access.Hash(), NextRefresh: t.refresh.Hash(),
+			Grace: s.policies.gracePeriods(), Root: s.rootOf(&old),
 		}
-		cmd.Grace = s.policies.gracePeriods()
 
 		retryCall := func(_ *tokens, _ sessions.Key, at fsm.Time) fsm.Call {
 			cmd.FirstAttemptAt = at
@@ -111,11 +127,21 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.RequestId
 	}), nil
 }
 
-// planRotate plans the exchange of an access token.
+// planRotate plans the exchange of an access token and, if the request has one, of a refresh token.
 func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIdentity) (serve.Step, error) {
 	old, err := sessiontoken.Parse(req.Token, sessiontoken.Access, s.acceptedTag())
 	if err != nil {
 		return serve.Step{}, rejectToken(tokenReason(err))
+	}
+
+	var oldRefresh sessiontoken.Token
+	if req.RefreshToken != "" {
+		if oldRefresh, err = sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag()); err != nil {
+			return serve.Step{}, rejectToken(tokenReason(err))
+		}
+		if oldRefresh.Session != old.Session {
+			return serve.Step{}, serve.Invalidf("token and refresh_token belong to different sessions")
+		}
 	}
 
 	p, err := presentationOf(req.Ip, req.Device)
@@ -125,11 +151,22 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
 	return s.planExchange(who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
-		t := tokens{cluster: old.Cluster, access: secret()}
-		cmd := sessions.RotateRequest{Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), StepUpDone: req.StepUpDone}
+		t := successorsOf(&old)
+		cmd := sessions.RotateRequest{
+			Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), StepUpDone: req.StepUpDone,
+			Root: s.rootOf(&old), Grace: s.policies.gracePeriods(),
+		}
+		if req.RefreshToken != "" {
+			cmd.OldFamily = oldRefresh.Family.Hash()
+			cmd.OldRefresh = oldRefresh.Secret.Hash()
+		}
+
+		// The shard decides whether the client is entitled to the new refresh token.
 		if serve.AllHaveLevel(s.node, fsm.RulesLevel) {
-			t.refresh, t.family, t.hasRefresh = secret(), s.familyOf(who, k.User), true
-			cmd.Refresh, cmd.Family = t.refresh.Hash(), t.family.Hash()
+			t.hasRefresh = true
+			t.family = s.nextFamily(who, k.User, &old)
+			cmd.Family = t.family.Hash()
+			cmd.Refresh = t.refresh.Hash()
 		}
 
 		if newProfile != nil {
@@ -236,7 +273,7 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall fu
 	return step
 }
 
-// familyOf derives the family secret that all refresh tokens of a session share. A retry derives the same secret. The derivation
+// familyOf derives the family secret for the refresh tokens that a request issues. A retry derives the same secret. The derivation
 // is keyed with a cluster secret, because clients choose their own request identities.
 func (s *service) familyOf(who serve.RequestIdentity, user sessions.UserKey) sessiontoken.Secret {
 	identity := identityOf(who)
@@ -247,6 +284,17 @@ func (s *service) familyOf(who serve.RequestIdentity, user sessions.UserKey) ses
 	mac := hmac.New(sha256.New, []byte(s.node.JoinSecret()))
 	mac.Write(slices.Concat([]byte("holdfast refresh family"), user[:], identity[:]))
 	return sessiontoken.Secret(mac.Sum(nil))
+}
+
+// nextFamily derives the family secret for the rotation of the access token old. It differs from the session's previous family even
+// if a client uses the same idempotency key for every rotation. Otherwise replaced refresh tokens would be valid during their grace
+// period.
+func (s *service) nextFamily(who serve.RequestIdentity, user sessions.UserKey, old *sessiontoken.Token) sessiontoken.Secret {
+	family := s.familyOf(who, user)
+	if !serve.AllHaveLevel(s.node, sessions.ProofLevel) { // the retry may reach a node that runs an older binary
+		return family
+	}
+	return sha256.Sum256(slices.Concat(family[:], old.Secret[:]))
 }
 
 // identityOf returns a hash that is the same for a request and its retries, or random bytes if the request has no idempotency key

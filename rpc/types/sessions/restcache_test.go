@@ -22,7 +22,7 @@ func TestResponsesWithTokensAreNotCached(t *testing.T) {
 		body func() string
 	}{
 		{"/api/v1/sessions", func() string { return `{"user_id": "alice", "remember_me": true}` }},
-		{"/api/v1/sessions/rotate", func() string { return `{"token": "` + login.Token + `"}` }},
+		{"/api/v1/sessions/rotate", func() string { return `{"token": "` + login.Token + `", "refresh_token": "` + login.Refresh + `"}` }},
 		{"/api/v1/sessions/refresh", func() string { return `{"refresh_token": "` + login.Refresh + `"}` }},
 	} {
 		w := httptest.NewRecorder()

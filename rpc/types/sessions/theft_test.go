@@ -43,7 +43,7 @@ func TestRotationReplacesAllRefreshTokens(t *testing.T) {
 		first := c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true })
 		owner := mustRefresh(t, c, *first.RefreshToken)
 		thief := mustRefresh(t, c, *first.RefreshToken)
-		next := c.mustRotate(t, &pb.RotateSessionRequest{Token: owner.Token})
+		next := c.mustRotate(t, rotation(owner))
 
 		for _, old := range []*pb.SessionTokens{first, owner, thief} {
 			_, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: *old.RefreshToken})
@@ -65,7 +65,8 @@ func TestRotationReplacesAllRefreshTokens(t *testing.T) {
 func TestRetriedRotateReturnsValidRefreshToken(t *testing.T) {
 	for _, where := range []string{"", `,"ip":"192.0.2.7"`} {
 		withSynctestCluster(t, func(t *testing.T, c *testCluster) {
-			body := fmt.Sprintf(`{"token":%q%s}`, c.login("ann", func(req *pb.CreateSessionRequest) { req.RememberMe = true }).Token, where)
+			login := c.login("ann", rememberMe)
+			body := fmt.Sprintf(`{"token":%q,"refresh_token":%q%s}`, login.Token, *login.RefreshToken, where)
 			var tokens []string
 			for range 2 {
 				_, m := c.REST(http.MethodPost, "/api/v1/sessions/rotate", body, "Idempotency-Key", "k")

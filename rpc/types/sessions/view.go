@@ -355,7 +355,7 @@ func (s *service) planLogout(req *pb.LogoutRequest, w serve.RequestIdentity) (se
 	}
 
 	return s.planWrite(w, keyOf(token.Session), func(k sessions.Key) serve.Step {
-		cmd := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash()}
+		cmd := sessions.LogoutRequest{Session: k, Token: token.Secret.Hash(), Root: s.rootOf(&token)}
 		if token.Kind == sessiontoken.Refresh {
 			cmd.Token = token.Family.Hash()
 		}

@@ -1,10 +1,8 @@
 package sessions
 
 import (
-	"cmp"
 	"fmt"
 	"slices"
-	"time"
 
 	sdksessions "github.com/holdfastdb/holdfast/client/sessions"
 	"github.com/holdfastdb/holdfast/cluster-tests/models"
@@ -142,6 +140,7 @@ func (s *model) create(m *models.ExecContext, req *sessions.CreateRequest) (resu
 	if req.RefreshTTL > 0 {
 		sess.refreshUntil = m.Now + fsm.Time(req.RefreshTTL)
 		sess.family = req.Family
+		sess.families = []sessions.Hash{req.Family}
 		sess.refresh.issue(req.Refresh, sess.chains, 0)
 	}
 
@@ -210,7 +209,7 @@ func (s *model) reissue(m *models.ExecContext, req *sessions.ReissueRequest) (re
 
 	withRefresh := req.Refresh != sessions.Hash{}
 	switch {
-	case withRefresh && sess.refreshUntil == 0:
+	case withRefresh && sess.refreshExpiry() == 0:
 		return nil, fsm.Conflict
 	case req.At < sess.issued:
 		return nil, fsm.Conflict
@@ -232,7 +231,12 @@ func (s *model) reissue(m *models.ExecContext, req *sessions.ReissueRequest) (re
 		sess.refresh.issue(req.Refresh, chain, 0)
 	}
 
-	sess.access.issue(req.Access, chain, sess.until)
+	end := sess.until
+	if m.Level >= sessions.ProofLevel {
+		end = current[len(current)-1].expiresAt
+	}
+
+	sess.access.issue(req.Access, chain, end)
 	return &sessions.FoundResult{Found: true}, fsm.OK
 }
 
@@ -249,122 +253,11 @@ func (s *model) touch(m *models.ExecContext, req *sessions.TouchRequest) result 
 	return count
 }
 
-// exchange trades a refresh token for new tokens. Reusing a refresh token after its grace period ends the session, unless
-// req.FirstAttemptAt marks the request as a retry.
-func (s *model) exchange(m *models.ExecContext, req *sessions.RefreshRequest) (result, fsm.Code) {
-	sess := s.activeSession(req.Session, m.Now)
-	if sess != nil && sess.family != req.Family && slices.Contains(sess.replacedHashes, req.Family) {
-		if req.FirstAttemptAt != 0 {
-			return nil, fsm.Conflict
-		}
-		return &sessions.RefreshResult{Verdict: sessions.Superseded}, fsm.OK
-	}
-
-	if sess == nil || sess.refreshUntil == 0 || sess.family != req.Family {
-		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}, fsm.OK
-	}
-	if m.Now >= sess.refreshUntil {
-		return &sessions.RefreshResult{Verdict: sessions.LifetimeExpired}, fsm.OK
-	}
-
-	presented := sess.refresh.byHash[req.Token]
-	switch {
-	case presented.accepted(m.Now):
-	case req.FirstAttemptAt == 0:
-		s.endSession(m, sess, sessions.Reused)
-		return &sessions.RefreshResult{Verdict: sessions.ReusedToken}, fsm.OK
-	case req.FirstAttemptAt < sess.issued:
-		return nil, fsm.Conflict
-	}
-
-	if req.FirstAttemptAt != 0 && len(sess.refresh.current()) >= maxCurrentTokens {
-		return nil, fsm.Exhausted
-	}
-
-	// A refresh resets the idle timeout, but must not revive access tokens that have already timed out. Feature levels below
-	// fsm.RulesLevel lack this rule.
-	if idle := sess.lastSeen + fsm.Time(sess.idleTimeout); sess.idleTimeout > 0 && idle <= m.Now && !m.OldRules {
-		for _, t := range sess.access.list {
-			if !t.exchanged {
-				t.expiresAt = min(t.expiresAt, idle)
-			}
-		}
-	}
-
-	chain := sess.chains + 1
-	if presented != nil && !presented.exchanged {
-		chain = presented.chain
-		end := m.Now + fsm.Time(cmp.Or(req.Grace[sess.kind-1], sessions.DefaultGrace))
-		presented.exchanged = true
-		presented.expiresAt = end
-		sess.replaceAccessTokens(end, func(t *sessionToken) bool { return t.chain == chain || t.expiresAt <= m.Now })
-		sess.issued = m.Now
-	}
-
-	s.emit(m, sdksessions.EventChanged, sess.key, "")
-	sess.chains = max(sess.chains, chain)
-	sess.lastSeen = m.Now
-	sess.until = max(sess.until, min(m.Now+fsm.Time(sess.accessTTL), sess.refreshUntil))
-	sess.refresh.issue(req.NextRefresh, chain, 0)
-	sess.access.issue(req.Access, chain, sess.until)
-	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: sess.until, RefreshUntil: sess.refreshUntil}, fsm.OK
-}
-
-// rotate replaces a session's tokens with new ones. Unlike exchange, it allows no grace period.
-func (s *model) rotate(m *models.ExecContext, req *sessions.RotateRequest) result {
-	sess := s.activeSession(req.Session, m.Now)
-	if sess == nil {
-		return &sessions.RefreshResult{Verdict: sessions.UnknownToken}
-	}
-
-	if verdict := sess.tokenVerdict(req.Token, m.Now); verdict != sessions.Valid && verdict != sessions.StepUp {
-		return &sessions.RefreshResult{Verdict: verdict}
-	}
-
-	presented := sess.access.byHash[req.Token]
-	if presented.exchanged {
-		return &sessions.RefreshResult{Verdict: sessions.Superseded}
-	}
-	if sess.rotatedAt == nil {
-		sess.rotatedAt = make(map[sessions.Hash]time.Duration)
-	}
-
-	for h := range sess.access.byHash {
-		if _, alreadyRotated := sess.rotatedAt[h]; !alreadyRotated {
-			sess.rotatedAt[h] = m.CommittedBy
-		}
-	}
-
-	s.emit(m, sdksessions.EventChanged, sess.key, "")
-	end := presented.expiresAt
-
-	if sess.refreshUntil != 0 && req.Family != (sessions.Hash{}) {
-		sess.replacedHashes = append(sess.replacedHashes, sess.family)
-		sess.family = req.Family
-		for _, t := range sess.refresh.list {
-			t.exchanged = true
-			t.expiresAt = m.Now
-		}
-		sess.refresh.issue(req.Refresh, presented.chain, 0)
-	}
-
-	sess.replaceAccessTokens(m.Now, func(*sessionToken) bool { return true })
-	for _, t := range sess.access.list { // including tokens in their grace period
-		t.expiresAt = min(t.expiresAt, m.Now)
-	}
-
-	sess.access.issue(req.Access, presented.chain, end)
-	sess.lastSeen, sess.issued, sess.device = m.Now, m.Now, cmp.Or(req.Device, sess.device)
-	if req.StepUpDone {
-		sess.stepUp = false
-		sess.flagged = false
-	}
-	return &sessions.RefreshResult{Verdict: sessions.Valid, Until: end, RefreshUntil: sess.refreshUntil}
-}
-
 func (s *model) logout(m *models.ExecContext, req *sessions.LogoutRequest) (result, fsm.Code) {
 	sess := s.sessionsByKey[req.Session]
-	res := &sessions.LogoutResult{Verdict: sess.verdict(req.Token, m.Now)}
+	defer s.checkLoggedOut(m, req)
+
+	res := &sessions.LogoutResult{Verdict: sess.provenVerdict(req.Token, req.Root, m.Now)}
 	if res.Verdict == sessions.Superseded || (sess != nil && sess.endReason == 0 && sess.refreshUntil != 0 && req.Token == sess.family) {
 		res.Verdict = sessions.Valid // a replaced access token or a refresh token may also log the session out
 	}
@@ -383,7 +276,9 @@ func (s *model) logout(m *models.ExecContext, req *sessions.LogoutRequest) (resu
 		} else if slices.ContainsFunc(s.user(req.Session.User).live, active) {
 			return nil, fsm.Conflict
 		}
-	case res.Verdict == sessions.UnknownToken || res.Verdict == sessions.Ended:
+	case res.Verdict == sessions.UnknownToken:
+	case res.Verdict == sessions.Ended:
+		s.revoke(m, []sessions.Key{req.Session}, sessions.LoggedOut)
 	case req.Scope == sessions.Everywhere:
 		res.Ended = *s.revokeUser(m, &sessions.RevokeUserRequest{User: req.Session.User, Reason: sessions.LoggedOut})
 	case req.Scope == sessions.WholeLogin && sess.loginID != 0:
@@ -402,6 +297,14 @@ func (s *model) revoke(m *models.ExecContext, keys []sessions.Key, reason sessio
 			s.endSession(m, sess, reason)
 			count.N++
 		}
+
+		// A session that has timed out or was evicted loses the right to log out other sessions.
+		if sess := s.sessionsByKey[k]; sess != nil && m.Level >= sessions.ProofLevel {
+			if sess.endReason == 0 {
+				s.endSession(m, sess, sess.expiryReason(m.Now))
+			}
+			sess.mayLogoutOthers = false
+		}
 	}
 	return count
 }
@@ -419,6 +322,12 @@ func (s *model) revokeUser(m *models.ExecContext, req *sessions.RevokeUserReques
 			count.N++
 		}
 		s.endSession(m, sess, reason)
+	}
+
+	for _, sess := range s.user(req.User).past {
+		if m.Level >= sessions.ProofLevel && (req.Login == 0 || sess.historyLoginID == req.Login) {
+			sess.mayLogoutOthers = false
+		}
 	}
 	return count
 }

@@ -179,11 +179,14 @@ func (ls *lifetimes) record(op *history.Op) {
 		if in.Evict {
 			ls.recordBulkEnd(in.User, out.Session, "", op, sessions.Evicted, false)
 		}
-	case KindRotate:
-		ls.recordPossibleEnd(in.Session, op, 0)
-	case KindRefresh:
-		ls.recordPossibleEnd(in.Session, op, sessions.Reused)
-		if responded && out.Reason == reasonReused {
+	case KindRefresh, KindRotate:
+		var why sessions.Reason
+		if in.Kind == KindRefresh || in.Refresh != "" {
+			why = sessions.Reused
+		}
+
+		ls.recordPossibleEnd(in.Session, op, why)
+		if responded && (out.Reason == reasonReused || out.Reason == reasonEnded) {
 			ls.recordEnded(in.Session, op)
 		}
 	case KindRevoke:

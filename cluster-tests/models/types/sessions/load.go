@@ -208,7 +208,7 @@ func (c *clientGroup) unique(prefix string, proc *models.Process) string {
 // rejectionToResponse converts the error for a rejected token to a response with the reason. Other errors pass through.
 func rejectionToResponse(out Response, err error) (Response, error) {
 	for _, reason := range reasonByVerdict {
-		if reason != "" && err != nil && errors.Is(err, client.ErrToken) && strings.HasSuffix(err.Error(), reason) {
+		if reason != "" && string(sessions.ReasonOf(err)) == reason {
 			return Response{Reason: reason}, nil
 		}
 	}

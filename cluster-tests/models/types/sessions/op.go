@@ -16,6 +16,8 @@ type Op struct {
 	Session string `json:"session,omitempty"`
 	// Token is the token that the client presents: an access token, a refresh token, or that of a saved session.
 	Token string `json:"token,omitempty"`
+	// Refresh is the refresh token that a rotation presents in addition to Token.
+	Refresh string `json:"refresh,omitempty"`
 	// Login is the name of a login (all sessions that one sign-in created). KindLogin adds the new session to it, and a logout or
 	// revocation ends its sessions. Device is the id of the new session's device.
 	Login  string `json:"login,omitempty"`

@@ -69,7 +69,7 @@ type session struct {
 	until                  fsm.Time // absolute expiry of the newest access token
 	issued                 fsm.Time // when tokens were last issued or exchanged
 	access                 sessionTokens
-	refreshUntil           fsm.Time      // 0 without refresh tokens
+	refreshUntil           fsm.Time      // 0 if it never had refresh tokens
 	family                 sessions.Hash // hash of the secret that all refresh tokens since the last rotation share
 	refresh                sessionTokens
 	chains                 int             // number of token chains; see sessionToken.chain
@@ -78,6 +78,10 @@ type session struct {
 	flagged                bool            // a risk signal was raised
 	stepUp                 bool            // the user must authenticate again
 	version                uint64          // of the attributes
+
+	families  []sessions.Hash // every family secret that was given to a client
+	proofs    []sessions.Hash // replaced tokens and roots that the session recognizes; see recordExchange
+	mayForget bool            // tokens were exchanged below sessions.ProofLevel, so the session may have forgotten some
 
 	// rotatedAt holds the history time at which a rotation invalidated each access token.
 	rotatedAt map[sessions.Hash]time.Duration
@@ -132,7 +136,7 @@ func (sess *session) expiryReason(t fsm.Time) sessions.Reason {
 	switch {
 	case t < sess.expiry():
 		return 0
-	case sess.refreshUntil == 0 && sess.accessExpiry() < sess.until:
+	case sess.refreshExpiry() == 0 && sess.accessExpiry() < sess.until:
 		return sessions.Idle
 	}
 	return sessions.Expired

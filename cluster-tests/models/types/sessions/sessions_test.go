@@ -2,7 +2,9 @@ package sessions
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/binary"
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -26,14 +28,18 @@ type fuzzer struct {
 	model       *model
 	created     []*testSession
 	saved       []sessions.Hash
-	secrets     uint64                // counter for unique secrets
-	endReported map[sessions.Key]bool // sessions whose end was reported by an event
+	secrets     uint64                          // counter for unique secrets
+	roots       map[sessions.Hash]sessions.Hash // by token
+	families    map[sessions.Hash]sessions.Hash // by refresh token
+	legacySteps int                             // number of remaining steps whose commands have no root, as before an upgrade
+	endReported map[sessions.Key]bool           // sessions whose end was reported by an event
 }
 
 // testSession is a session with all tokens that it has ever issued, and the data that the model does not store.
 type testSession struct {
 	sessions.Key
 	family              sessions.Hash
+	lastRoot            sessions.Hash // root of the last exchange, which reissued tokens share
 	access, refresh     []sessions.Hash
 	profile, attributes []byte
 }
@@ -98,6 +104,36 @@ func (fz *fuzzer) secret() (h sessions.Hash) {
 	return h
 }
 
+// rootOf returns the root of a token for a command. A token that was not issued in exchange for another has a root of its own.
+func (fz *fuzzer) rootOf(token sessions.Hash) sessions.Hash {
+	if fz.legacySteps > 0 {
+		return sessions.Hash{}
+	}
+
+	if fz.roots[token] == (sessions.Hash{}) {
+		fz.roots[token] = fz.secret()
+	}
+	return fz.roots[token]
+}
+
+// familyOf returns the family secret of a refresh token, or the session's newest one for a forged token.
+func (fz *fuzzer) familyOf(ts *testSession, token sessions.Hash) sessions.Hash {
+	return cmp.Or(fz.families[token], ts.family)
+}
+
+// addTokens records that a session has issued tokens with this root. refresh may be zero.
+func (fz *fuzzer) addTokens(ts *testSession, root, access, refresh sessions.Hash) {
+	ts.lastRoot = root
+	ts.access = append(ts.access, access)
+	fz.roots[access] = cmp.Or(fz.roots[access], root)
+
+	if refresh != (sessions.Hash{}) {
+		ts.refresh = append(ts.refresh, refresh)
+		fz.roots[refresh] = root
+		fz.families[refresh] = ts.family
+	}
+}
+
 // drawSession draws a session, occasionally one that never existed.
 func (fz *fuzzer) drawSession() *testSession {
 	if n := len(fz.created); n > 0 && rapid.IntRange(0, 19).Draw(fz.t, "known") > 0 {
@@ -138,6 +174,7 @@ func (fz *fuzzer) create() {
 		req.Family, req.Refresh = fz.secret(), fz.secret()
 		ts.family = req.Family
 		ts.refresh = []sessions.Hash{req.Refresh}
+		fz.families[req.Refresh] = req.Family
 	}
 
 	res := fz.do(sessions.OpCreate, req)
@@ -157,11 +194,14 @@ func (fz *fuzzer) touch() {
 	fz.do(sessions.OpTouch, req)
 }
 
+var gracePeriods = sessions.GracePeriods{0, 2 * sessions.DefaultGrace, sessions.MaxGrace}
+
 func (fz *fuzzer) refresh() {
 	ts := fz.drawSession()
+	token := fz.token(ts.refresh)
 	req := &sessions.RefreshRequest{
-		Session: ts.Key, Family: ts.family, Token: fz.token(ts.refresh), Access: fz.secret(), NextRefresh: fz.secret(),
-		Grace: [3]fsm.Millis{0, 2 * sessions.DefaultGrace, sessions.MaxGrace},
+		Session: ts.Key, Family: fz.familyOf(ts, token), Token: token, Access: fz.secret(), NextRefresh: fz.secret(),
+		Grace: gracePeriods, Root: fz.rootOf(token),
 	}
 
 	if sess := fz.model.sessionsByKey[ts.Key]; sess != nil && rapid.IntRange(0, 3).Draw(fz.t, "again") == 0 {
@@ -171,15 +211,61 @@ func (fz *fuzzer) refresh() {
 		req.Family = fz.drawSession().family
 	}
 	if res := fz.do(sessions.OpRefresh, req); res.Code == fsm.OK && mustDecode[sessions.RefreshResult](fz, res).Verdict == sessions.Valid {
-		ts.access, ts.refresh = append(ts.access, req.Access), append(ts.refresh, req.NextRefresh)
+		fz.addTokens(ts, req.Root, req.Access, req.NextRefresh)
 	}
 }
 
 func (fz *fuzzer) rotate() {
 	ts := fz.drawSession()
-	req := &sessions.RotateRequest{Session: ts.Key, Token: fz.token(ts.access), Access: fz.secret(), StepUpDone: rapid.Bool().Draw(fz.t, "proved")}
-	if mustDecode[sessions.RefreshResult](fz, fz.do(sessions.OpRotate, req)).Verdict == sessions.Valid {
-		ts.access = append(ts.access, req.Access)
+	token := fz.token(ts.access)
+	req := &sessions.RotateRequest{
+		Session: ts.Key, Token: token, Access: fz.secret(), StepUpDone: rapid.Bool().Draw(fz.t, "proved"),
+		Family: fz.secret(), Refresh: fz.secret(), Root: fz.rootOf(token), Grace: gracePeriods,
+	}
+	if rapid.IntRange(0, 3).Draw(fz.t, "with refresh token") > 0 && len(ts.refresh) > 0 {
+		req.OldRefresh = fz.token(ts.refresh)
+		req.OldFamily = fz.familyOf(ts, req.OldRefresh)
+	}
+
+	fz.tryRotation(ts, req)
+}
+
+// tryRotation executes a rotation, records the new tokens, and reports whether it succeeded.
+func (fz *fuzzer) tryRotation(ts *testSession, req *sessions.RotateRequest) bool {
+	res := mustDecode[sessions.RefreshResult](fz, fz.do(sessions.OpRotate, req))
+	switch {
+	case res.Verdict != sessions.Valid:
+	case res.RefreshUntil == 0:
+		fz.addTokens(ts, req.Root, req.Access, sessions.Hash{})
+	case req.OldRefresh == sessions.Hash{} && req.Root != sessions.Hash{}:
+		fz.t.Fatal("an access token was exchanged for a refresh token")
+	default:
+		ts.family = req.Family
+		fz.addTokens(ts, req.Root, req.Access, req.Refresh)
+	}
+	return res.Verdict == sessions.Valid
+}
+
+// rotateRepeatedly is a thief who tries to make a session forget its earlier tokens.
+func (fz *fuzzer) rotateRepeatedly() {
+	ts := fz.drawSession()
+	for range maxRememberedTokens + 1 {
+		token := fz.secret()
+		if len(ts.access) > 0 {
+			token = ts.access[len(ts.access)-1]
+		}
+
+		req := &sessions.RotateRequest{
+			Session: ts.Key, Token: token, Access: fz.secret(), Family: fz.secret(), Refresh: fz.secret(), Root: fz.rootOf(token),
+		}
+		if len(ts.refresh) > 0 {
+			req.OldRefresh = ts.refresh[len(ts.refresh)-1]
+			req.OldFamily = ts.family
+		}
+
+		if !fz.tryRotation(ts, req) {
+			return
+		}
 	}
 }
 
@@ -197,17 +283,17 @@ func (fz *fuzzer) reissue() {
 	}
 
 	if res := fz.do(sessions.OpReissue, req); res.Code == fsm.OK && mustDecode[sessions.FoundResult](fz, res).Found {
-		ts.access = append(ts.access, req.Access)
-		if req.Refresh != (sessions.Hash{}) {
-			ts.refresh = append(ts.refresh, req.Refresh)
-		}
+		fz.addTokens(ts, ts.lastRoot, req.Access, req.Refresh)
 	}
 }
 
 func (fz *fuzzer) logout() {
 	ts := fz.drawSession()
 	scope := rapid.SampledFrom([]sessions.Scope{0, sessions.WholeLogin, sessions.Everywhere}).Draw(fz.t, "scope")
-	fz.do(sessions.OpLogout, &sessions.LogoutRequest{Session: ts.Key, Token: fz.token(append(ts.access, ts.family)), Scope: scope})
+
+	// Any earlier token is as likely as the newest. A refresh token logs out with its family secret.
+	token := rapid.SampledFrom(slices.Concat(ts.access, ts.refresh, []sessions.Hash{fz.secret()})).Draw(fz.t, "token")
+	fz.do(sessions.OpLogout, &sessions.LogoutRequest{Session: ts.Key, Token: cmp.Or(fz.families[token], token), Scope: scope, Root: fz.rootOf(token)})
 }
 
 func (fz *fuzzer) reason() sessions.Reason {
@@ -314,7 +400,7 @@ func (fz *fuzzer) checkGet(ts *testSession) {
 
 	want := sessions.Info{
 		Session: ts.Key, Verdict: sessions.Valid, Kind: sess.kind, Flagged: sess.flagged, StepUp: sess.stepUp, Created: sess.created, LastSeen: sess.lastSeen,
-		Until: sess.accessExpiry(), RefreshUntil: sess.refreshUntil, IdleTimeout: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
+		Until: sess.accessExpiry(), RefreshUntil: sess.refreshExpiry(), IdleTimeout: sess.idleTimeout, Login: sess.loginID, Profile: ts.profile, Version: sess.version, Attributes: ts.attributes,
 	}
 	if !bytes.Equal(i.Append(nil), want.Append(nil)) {
 		fz.t.Fatalf("get at %d: got %+v, want %+v", fz.Now, i, want)
@@ -406,16 +492,22 @@ func (fz *fuzzer) checkAll() {
 func TestModelMatchesStateMachine(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		fz := &fuzzer{Pair: modelstest.New(t, sessions.Type(), Type()), t: t, endReported: make(map[sessions.Key]bool)}
+		fz.roots = make(map[sessions.Hash]sessions.Hash)
+		fz.families = make(map[sessions.Hash]sessions.Hash)
+		fz.legacySteps = rapid.SampledFrom([]int{0, 0, 0, 10, 30}).Draw(t, "steps before the upgrade")
 		fz.model = fz.Model.Models[sessions.TypeID].(*model)
 
 		actions := []func(){
 			fz.create, fz.create, fz.create, fz.touch, fz.touch, fz.refresh, fz.refresh, fz.refresh, fz.rotate, fz.reissue, fz.logout, fz.revoke,
 			fz.revokeUser, fz.purge, fz.setAttributes, fz.mark, fz.amend, fz.save, fz.save, fz.drop, fz.sweep, fz.sweep,
+			fz.rotateRepeatedly,
 		}
 
 		for range rapid.IntRange(1, 60).Draw(t, "steps") {
 			fz.Now += fsm.Time(fz.drawMillis("step", 0, 0, 0, 1, second, sessions.DefaultGrace-1, sessions.DefaultGrace, minute, 20*minute, hour, day, 30*day))
 			actions[rapid.IntRange(0, len(actions)-1).Draw(t, "action")]()
+			fz.legacySteps--
+
 			ts := fz.drawSession()
 			fz.checkValidate(ts.Key, fz.token(ts.access))
 

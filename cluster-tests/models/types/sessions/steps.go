@@ -75,6 +75,8 @@ func (c *clientGroup) step(proc *models.Process) error {
 		return c.erase(proc)
 	case 1:
 		return c.revokeAllButNewest(proc)
+	case 2:
+		return c.logoutAfterRotations(proc)
 	}
 	return c.roleStep(proc, erasedUser)
 }
@@ -174,6 +176,26 @@ func (c *clientGroup) revokeAllButNewest(proc *models.Process) error {
 	return c.validate(proc, sess, newest.Token, false)
 }
 
+// logoutAfterRotations lets a thief rotate a session until it has forgotten its first tokens, and then logs out with one of them.
+func (c *clientGroup) logoutAfterRotations(proc *models.Process) error {
+	user := c.userWithRole(stolenUser)
+	owner, err := c.create(proc, user)
+	if err != nil {
+		return err
+	}
+
+	c.untrackOldest(user)
+	sess := &clientSession{user: user, id: owner.Session}
+	thief := owner
+	for i := 0; i <= maxRememberedTokens/2 && thief.Token != ""; i++ { // each rotation replaces two tokens
+		if thief, err = c.rotateTokens(proc, sess, thief.Token, thief.Refresh); err != nil {
+			return err
+		}
+	}
+
+	return c.logoutWithOptions(proc, sess, pickToken(proc, []string{owner.Refresh, owner.Token}), sessions.LogoutOptions{})
+}
+
 // reuseStolenToken uses a stolen refresh token whose grace period has ended, which ends the session. If no such token
 // exists yet, it exchanges a token and keeps the old one for a later step.
 func (c *clientGroup) reuseStolenToken(proc *models.Process) error {
@@ -194,8 +216,16 @@ func (c *clientGroup) reuseStolenToken(proc *models.Process) error {
 
 	c.untrackOldest(user)
 	sess = &clientSession{user: user, id: first.Session, refresh: []string{first.Refresh}}
-	if _, err = c.exchange(proc, sess, first.Refresh); err != nil {
+	thief, err := c.exchange(proc, sess, first.Refresh)
+	if err != nil {
 		return err
+	}
+
+	// A rotation must not hide the theft.
+	if thief.Token != "" && proc.Rand.IntN(2) == 0 {
+		if _, err := c.rotateTokens(proc, sess, thief.Token, thief.Refresh); err != nil {
+			return err
+		}
 	}
 
 	c.mu.Lock()
@@ -290,12 +320,22 @@ func (c *clientGroup) exchange(proc *models.Process, sess *clientSession, token 
 	})
 }
 
-func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
-	token := pickToken(proc, sess.tokens)
-	out, err := c.doWithResponse(proc, Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token}, func(ctx context.Context, s *sessions.Service) (Response, error) {
-		t, err := s.Rotate(ctx, token, nil)
+// rotateTokens rotates a session. refresh may be empty.
+func (c *clientGroup) rotateTokens(proc *models.Process, sess *clientSession, token, refresh string) (Response, error) {
+	in := Op{Kind: KindRotate, User: sess.user, Session: sess.id, Token: token, Refresh: refresh}
+	return c.doWithResponse(proc, in, func(ctx context.Context, s *sessions.Service) (Response, error) {
+		t, err := s.Rotate(ctx, token, &sessions.RotateOptions{RefreshToken: refresh})
 		return tokensResponse(t), err
 	})
+}
+
+func (c *clientGroup) rotate(proc *models.Process, sess *clientSession) error {
+	var refresh string
+	if proc.Rand.IntN(4) > 0 {
+		refresh = pickToken(proc, sess.refresh)
+	}
+
+	out, err := c.rotateTokens(proc, sess, pickToken(proc, sess.tokens), refresh)
 	if err != nil || out.Refresh == "" || len(sess.refresh) == 0 {
 		return err
 	}

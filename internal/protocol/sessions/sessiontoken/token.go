@@ -5,9 +5,11 @@
 //
 //	cluster (4 bytes) | user key (16) | number (8) | secret (32) | family (32, refresh tokens only) | CRC-32C (4)
 //
-// The user key and the number identify the session. The user key's first two bytes are the hash slot. The secret is
-// random, and only its holder can use the session. The checksum detects tokens that were cut off or mistyped. It does
-// not protect against forgery.
+// The user key and the number identify the session. The user key's first two bytes are the hash slot. The checksum detects
+// tokens that were cut off or mistyped. It does not protect against forgery.
+//
+// The secret is random, and only its holder can use the session. Its first half is the root, which a token passes on to the
+// tokens that it is exchanged for. The root gives no access, but proves that the session issued the token.
 package sessiontoken
 
 import (
@@ -74,13 +76,25 @@ type Secret [SecretBytes]byte
 // Hash returns the SHA-256 of the secret. The cluster only stores this hash.
 func (s *Secret) Hash() [sha256.Size]byte { return sha256.Sum256(s[:]) }
 
+// rootBytes is the size of a secret's root. The rest of the secret, 128 bits, protects a token from holders of earlier ones.
+const rootBytes = 16
+
+// RootHash returns the SHA-256 of the secret's root.
+func (s *Secret) RootHash() [sha256.Size]byte { return sha256.Sum256(s[:rootBytes]) }
+
+// Successor returns the secret of a token that is issued in exchange for s. It has the root of s, and the rest of random.
+func (s *Secret) Successor(random Secret) Secret {
+	copy(random[:rootBytes], s[:])
+	return random
+}
+
 // Token is a decoded token.
 type Token struct {
 	Kind    Kind
 	Cluster Cluster
 	Session ID
 	Secret  Secret
-	// Family is a secret that all refresh tokens of a session share. It lets the server tell a reused token from a forged one.
+	// Family is a secret that a session's refresh tokens share until it is rotated.
 	Family Secret
 }
 

@@ -252,11 +252,24 @@ stolen, and the session ends.`,
 func newRotate(c *cli.CLI) *cobra.Command {
 	req := &pb.RotateSessionRequest{}
 	cmd := &cobra.Command{
-		Use: "rotate TOKEN", Short: "Replace all tokens of a session at once, for example when privileges change",
-		Example: `  holdfast session rotate - < token.txt
+		Use: "rotate TOKEN [REFRESH_TOKEN]", Short: "Replace all tokens of a session at once, for example when privileges change",
+		Long: `rotate invalidates all tokens of a session and prints a new access token. It prints a new refresh token only in exchange
+for the current one. Without REFRESH_TOKEN, the session ends when the new access token expires. If TOKEN is -, standard input
+has the access token, optionally followed by the refresh token on a second line.`,
+		Example: `  holdfast session rotate - < tokens.txt
   holdfast session rotate - --step-up-done --ip 192.0.2.7 --device id=laptop`,
-		Args: cobra.ExactArgs(1),
-		RunE: func(cmd *cobra.Command, _ []string) error {
+		Args: cobra.RangeArgs(1, 2),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			if lines := strings.Fields(req.Token); len(lines) == 2 {
+				req.Token = lines[0]
+				req.RefreshToken = lines[1]
+			}
+
+			if len(args) == 2 {
+				if req.RefreshToken, err = tokenArg(args[1]); err != nil {
+					return err
+				}
+			}
 			return cli.Call(c, cmd, pb.NewSessionsClient, pb.SessionsClient.Rotate, req, tokensTable)
 		},
 	}
@@ -269,7 +282,7 @@ func newRotate(c *cli.CLI) *cobra.Command {
 func newLogout(c *cli.CLI) *cobra.Command {
 	req := &pb.LogoutRequest{}
 	cmd := &cobra.Command{
-		Use: "logout TOKEN", Short: "End the session of an access or refresh token, even if the token has expired",
+		Use: "logout TOKEN", Short: "Revoke a session with any access or refresh token that it has issued",
 		Example: `  holdfast session logout - < token.txt
   holdfast session logout - --everywhere`,
 		Args: cobra.ExactArgs(1),

@@ -60,7 +60,7 @@ func TestSessionFromLoginToLogout(t *testing.T) {
 		}
 	}
 
-	second := logIn(t, "rotate", first.Token)
+	second := logIn(t, "rotate", first.Token, first.Refresh)
 	expectRejected(t, "rejected", "session", "validate", first.Token)
 
 	third := logIn(t, "refresh", second.Refresh)
