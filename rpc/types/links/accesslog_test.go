@@ -73,7 +73,7 @@ func readAccessLog(t *testing.T, path, geoip string) (list []loggedClick) {
 		}
 
 		a := agents.Agent(quoted[5])
-		c.bot, c.values = a.Bot, map[string]string{
+		c.bot, c.values = a.IsBot(), map[string]string{
 			"country": country, "device": a.Device, "browser": a.Browser, "system": a.System, "referrer": referrer, "language": language[1],
 		}
 		list = append(list, c)

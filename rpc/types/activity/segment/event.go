@@ -309,8 +309,8 @@ func (v eventContext) describe(e *event.Event, a *RequestInfo, shared eventConte
 
 	Enrich(e, a.Visitors, address, agent)
 
-	// A mobile app's user agent is that of its HTTP library, which looks like a bot.
-	hasAppAgent := e.Bot && (strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/"))
+	// A mobile app's user agent is that of its HTTP library, which may name no device.
+	hasAppAgent := strings.Contains(agent, " CFNetwork/") || strings.HasPrefix(agent, "Dalvik/")
 	isApp := v.isApp || shared.isApp || hasAppAgent
 	if isApp && (e.Bot || e.DeviceType == "") {
 		e.DeviceType = "mobile"
@@ -318,14 +318,22 @@ func (v eventContext) describe(e *event.Event, a *RequestInfo, shared eventConte
 	}
 }
 
-// Enrich sets the country, the device and the browser of an event. If agent is empty, it sets only the country.
+// Enrich sets the country, the device and the browser of an event whose user id is already set. If agent is empty, it sets only the
+// country.
 func Enrich(e *event.Event, visitors *visitor.Classifier, address netip.Addr, agent string) {
 	e.Country = visitors.Country(address)
-	if agent != "" {
-		known := visitors.Agent(agent)
-		e.DeviceType = known.Device
-		e.Browser = known.Browser
-		e.Bot = known.Bot
+	if agent == "" {
+		return
+	}
+
+	known := visitors.Agent(agent)
+	e.DeviceType = known.Device
+	e.Browser = known.Browser
+
+	// Queries leave out the events of bots, so a guess is not enough: servers pass on the agents of their apps' HTTP libraries.
+	e.Bot = known.Bot == visitor.Declared || (known.Bot == visitor.Suspected && e.UserID == "")
+	if known.IsBot() && !e.Bot {
+		e.DeviceType = ""
 	}
 }
 

@@ -57,7 +57,7 @@ func (b *batch) canAdd() bool { return !b.sending && b.bytes < maxBatchBytes }
 // add counts a click in its group. key is the secret for hashing visitors; if it is nil, the click does not count towards unique visitors.
 func (b *batch) add(c *Click, visitors *visitor.Classifier, key []byte) {
 	agent := visitors.Agent(c.UserAgent)
-	t := groupKey{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.Bot, values: [...]string{
+	t := groupKey{code: c.Link.FirstCode, id: c.Link.Id, hour: uint32(max(c.At.Unix(), 0) / 3600), bot: agent.IsBot(), values: [...]string{
 		links.Country:  visitors.Country(c.Addr),
 		links.Device:   agent.Device,
 		links.Browser:  agent.Browser,
