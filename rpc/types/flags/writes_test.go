@@ -77,6 +77,13 @@ func TestPromoteWarnsAboutDifferencesInTarget(t *testing.T) {
 	w.do(409, "POST flags/p/f/promote", `{"to_env":"live"}`, "is killed in p/default")
 }
 
+func TestRolloutThatBeganInThePastGetsWarning(t *testing.T) {
+	const steps = `[{"at":"1999-01-01T00:00:00Z","percent":1},{"at":"1999-02-01T00:00:00Z","percent":100}]`
+	w := newWriter(t)
+	w.do(200, "PUT flags/p/f", booleanWith(`,"rollout":{"variant":"on","steps":`+steps+`}`), "p/default gets 100% at once")
+	w.do(200, "POST flags/p/f/promote", `{"to_env":"live","dry_run":true}`, "p/live gets 100% at once")
+}
+
 func TestWritesRejectInvalidRulesAndWarnAboutFlagsOmittedFromFlagd(t *testing.T) {
 	w := newWriter(t)
 	w.do(400, "PUT flags/p/f", booleanWith(`,"targeting":{"if":[{"var":"a"},true]}`), "line 1", "not the name of a variant")

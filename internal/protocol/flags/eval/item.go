@@ -94,6 +94,7 @@ type Item struct {
 	// OpenFeature providers do so too.
 	oldSplit, providersUseOldSplit bool
 	dependsOnTime                  bool // the item's rules or rollout read the clock
+	rulesReadClock                 bool // the item's rules do
 }
 
 type notes struct {

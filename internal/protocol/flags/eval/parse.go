@@ -237,6 +237,7 @@ func (p *parser) rule(f field) *logic.Rule {
 	}
 
 	p.item.dependsOnTime = p.item.dependsOnTime || rule.DependsOnTime
+	p.item.rulesReadClock = p.item.rulesReadClock || rule.DependsOnTime
 	return rule
 }
 
@@ -289,6 +290,7 @@ func (p *parser) segment(root field) {
 	if keys.value != nil {
 		p.item.rule = logic.Keys(attribute, optional[[]any](p, keys), p.item.rule)
 		p.item.dependsOnTime = p.item.rule.DependsOnTime
+		p.item.rulesReadClock = p.item.rule.DependsOnTime
 	} else if p.item.rule == nil {
 		p.failf("", "a segment needs keys, a rule, or both")
 	}

@@ -127,3 +127,23 @@ func (it *Item) RolloutEnd() time.Time {
 	steps := it.flag.rollout.steps
 	return time.Unix(steps[len(steps)-1].unixTime, 0)
 }
+
+// RulesReadClock reports whether the item has a rule, other than a rollout, whose result depends on the current time.
+func (it *Item) RulesReadClock() bool { return it.rulesReadClock }
+
+// RolloutStart returns the time and the percentage of the first step of a flag's rollout, or zero values if it has none.
+func (it *Item) RolloutStart() (at time.Time, percent float64) {
+	if it.flag == nil || it.flag.rollout == nil {
+		return time.Time{}, 0
+	}
+	first := it.flag.rollout.steps[0]
+	return time.Unix(first.unixTime, 0), float64(first.buckets) / bucketsPerPercent
+}
+
+// RolloutPercent returns the percentage of a flag's rollout at the given time, or 0 if it has none.
+func (it *Item) RolloutPercent(at time.Time) float64 {
+	if it.flag == nil || it.flag.rollout == nil {
+		return 0
+	}
+	return float64(it.flag.rollout.buckets(at.Unix())) / bucketsPerPercent
+}

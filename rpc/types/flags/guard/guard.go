@@ -148,7 +148,7 @@ func (g Guard) handle(ctx context.Context, req *pb.GetRequest, a alert, forceKil
 		case isRollback(release.Action), effect.noEffect: // reverting would not help, so kill the flag below
 		case duringAlert && effect.narrowed:
 			return noAction("the flag was changed after the alert began")
-		case !duringAlert && effect.widened:
+		case !duringAlert && effect.widened && !effect.wasScheduled:
 			revertReq := &pb.RevertRequest{Project: req.Project, Env: req.Env, Key: req.Key, Revision: &flag.Revision, ToRevision: release.Revision - 1, Reason: a.reason()}
 			item, err := g.flags.Revert(ctx, revertReq, eval.Flag, guardAction)
 
@@ -180,14 +180,20 @@ type releaseEffect struct {
 	noEffect bool
 	// dependencyChanged means that a segment or a prerequisite has changed since the release.
 	dependencyChanged bool
+	// scheduled means that the current definition can change what it serves after the release, by a rollout or by a rule that reads
+	// the clock.
+	scheduled bool
+	// wasScheduled means that the definition before the release has a schedule that a revert cannot stop: a rule that reads the clock,
+	// or a dependency that changes with time. It is set only for a flag with an off variant.
+	wasScheduled bool
 	// restored means that the release undid the change before it. It is set only for a flag without an off variant.
 	restored bool
 }
 
-// mayHaveWidened reports whether the feature may have reached more clients despite a rollback: either the rollback was a
-// manual revert that enabled the feature for more clients, or a dependency has changed since.
+// mayHaveWidened reports whether the feature may reach more clients despite a rollback: the rollback was a manual revert that enabled
+// the feature for more clients, it restored a schedule, or a dependency has changed since.
 func (e releaseEffect) mayHaveWidened(rollback *pb.Change) bool {
-	return e.dependencyChanged || (rollback.Action != guardAction && e.widened && !e.narrowed)
+	return e.dependencyChanged || e.scheduled || (rollback.Action != guardAction && e.widened && !e.narrowed)
 }
 
 // analyzeRelease compares the current definition of a flag with its definition before release.
@@ -207,6 +213,7 @@ func (g Guard) analyzeRelease(ctx context.Context, req *pb.GetRequest, flag *pb.
 	now := g.flags.Now()
 	served := reachOf(current, off, now)
 	effect.offForAll = off != "" && isSubset(served, offForAll)
+	effect.scheduled = current.RolloutEnd().After(release.At.AsTime()) || (off != "" && hasFixedSchedule(set, current, release.At.AsTime()))
 
 	if release.Revision == 1 {
 		return effect, nil
@@ -226,7 +233,7 @@ func (g Guard) analyzeRelease(ctx context.Context, req *pb.GetRequest, flag *pb.
 
 	if off == "" {
 		restored, err := g.undoesChange(ctx, req, flag, before)
-		return releaseEffect{widened: true, narrowed: true, restored: restored}, err
+		return releaseEffect{widened: true, narrowed: true, scheduled: effect.scheduled, restored: restored}, err
 	}
 
 	for used := range set.WithDependencies(current.Uses()...) {
@@ -236,10 +243,22 @@ func (g Guard) analyzeRelease(ctx context.Context, req *pb.GetRequest, flag *pb.
 		}
 	}
 
+	effect.wasScheduled = hasFixedSchedule(set, earlier, now)
+
 	servedBefore := reachOf(earlier, off, now)
 	effect.widened, effect.narrowed = isSubset(servedBefore, served), isSubset(served, servedBefore)
 	effect.noEffect = effect.widened && effect.narrowed && len(featureValues(off, current, earlier)) == 1
 	return effect, nil
+}
+
+// hasFixedSchedule reports whether what a flag serves can change after the given time even if its own rollout is stopped.
+func hasFixedSchedule(set *eval.Set, flag *eval.Item, after time.Time) bool {
+	for name := range set.WithDependencies(flag.Uses()...) {
+		if used := set.Get(name); used != nil && (used.RulesReadClock() || used.RolloutEnd().After(after)) {
+			return true
+		}
+	}
+	return flag.RulesReadClock()
 }
 
 // undoesChange reports whether flag has the same definition as the version that preceded earlier.

@@ -253,3 +253,49 @@ func TestGuardKeepsManualRollbackOfFlagWithoutOffVariant(t *testing.T) {
 		c.expectAlert("", "", "none", `"defaultVariant":"old"`)
 	})
 }
+
+// rolloutIn returns the JSON fields of a flag that is switched on for all clients after the given time.
+func rolloutIn(d time.Duration) string {
+	return off + fmt.Sprintf(`,"rollout":{"variant":"on","steps":[{"at":%q,"percent":100}]}`, time.Now().Add(d).Format(time.RFC3339))
+}
+
+// expectVariant checks the variant that the flag serves to a client.
+func (c cluster) expectVariant(want string) {
+	c.t.Helper()
+	if got := c.post("/explain", `{"context":{"targetingKey":"bob"}}`)["variant"]; got != want {
+		c.t.Errorf("got the variant %v, want %s", got, want)
+	}
+}
+
+func TestRollbackStopsRestoredRollout(t *testing.T) {
+	for _, variants := range []string{`{"on":true,"off":false}`, `{"on":"new","off":"old"}`} {
+		run(t, func(c cluster) {
+			for _, fields := range []string{rolloutIn(time.Minute), rolloutIn(-time.Minute)} {
+				c.write(path, `{"state":"ENABLED","variants":`+variants+`,`+fields+`}`)
+			}
+			c.expectAlert("", "", "revert", "")
+
+			time.Sleep(2 * time.Minute)
+			c.expectVariant("off")
+			c.expectAlert("", "", "none", "")
+		})
+	}
+}
+
+func TestGuardKillsInsteadOfRestoringRuleThatReadsClock(t *testing.T) {
+	run(t, func(c cluster) {
+		c.putBoolean(off+`,"targeting":{"if":[{">":[{"var":"$flagd.timestamp"},1900000000]},"on"]}`, on)
+		c.expectAlert("", "", "kill", "")
+	})
+}
+
+func TestGuardStaysArmedAfterManualRevertRestoresRollout(t *testing.T) {
+	run(t, func(c cluster) {
+		c.putBoolean(rolloutIn(time.Minute), on)
+		c.post("/revert", `{}`)
+
+		time.Sleep(2 * time.Minute)
+		c.expectVariant("on")
+		c.expectAlert("", firingAlert("Errors"), "kill", "")
+	})
+}

@@ -1,7 +1,7 @@
 // Package ofrep serves the OpenFeature Remote Evaluation Protocol (OFREP) from the node's copy of the flags.
 //
 // It avoids the statuses 429 and 5xx, because after a single 429, some providers return the defaults of all flags for a
-// while. It returns 429 only if the memory budget cannot accommodate a large request body.
+// while. A request that the node cannot serve at the moment gets status 400 with the code GENERAL.
 package ofrep
 
 import (
@@ -163,8 +163,7 @@ func (h *Handler) serveEvaluation(w http.ResponseWriter, r *http.Request, key st
 
 	if len(body) > smallBodyBytes {
 		if err := budget.FromContext(r.Context()).Reserve(r.Context(), parseExpansion*int64(len(body))); err != nil {
-			w.Header().Set("Retry-After", "1")
-			writeError(w, http.StatusTooManyRequests, key, eval.CodeGeneral, err.Error())
+			writeError(w, http.StatusBadRequest, key, eval.CodeGeneral, err.Error())
 			return
 		}
 	}

@@ -16,6 +16,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/internal/testenv/memnet"
 	"github.com/holdfastdb/holdfast/rpc"
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
@@ -81,6 +82,24 @@ func TestEvaluationsBypassConnectionLimit(t *testing.T) {
 		if rest, ofrep := send("GET", "/openapi.json").StatusCode, send("POST", flagsPath).StatusCode; rest != 429 || ofrep != 200 {
 			t.Errorf("got %d for REST and %d for OFREP, want 429 and 200", rest, ofrep)
 		}
+	})
+}
+
+func TestFullMemoryBudgetDoesNotCauseStatus429(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		memory := budget.New(64 << 20)
+		reservation := memory.NewReservation(access.Account{})
+		defer reservation.Release()
+
+		others := memory.NewReservation(access.Account{})
+		defer others.Release()
+		others.ForceReserve(64 << 20)
+
+		ctx := budget.NewContext(access.With(t.Context(), access.Unrestricted(access.LocalName)), reservation)
+		body := `{"context":{"targetingKey":"` + strings.Repeat("a", 2*smallBodyBytes) + `"}}`
+		w := httptest.NewRecorder()
+		newNode(t, document).handler.ServeHTTP(w, httptest.NewRequestWithContext(ctx, "POST", flagsPath+"/ok", strings.NewReader(body)))
+		expect(t, w, 400, `"errorCode":"GENERAL"`)
 	})
 }
 

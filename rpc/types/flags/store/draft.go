@@ -86,6 +86,7 @@ func (s *Store) prepare(ctx context.Context, w write) (*draft, error) {
 	}
 
 	d.warnOfEffects(next)
+	d.warnOfSkippedSteps(s.Now())
 	for _, text := range d.warnings {
 		serve.Warnf(ctx, "%s", text)
 	}

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/holdfastdb/holdfast/internal/protocol/flags/eval"
 )
@@ -49,6 +50,29 @@ func (d *draft) warnOfEffects(next *eval.Set) {
 	}
 
 	d.warnf("flagd's in-process providers would compute other results, so they do not get these; %s: %s", advice, formatNames(leftOut))
+}
+
+// warnOfSkippedSteps warns if a flag gets a rollout whose ramp began in the past, for example in another environment, so that the
+// percentage jumps.
+func (d *draft) warnOfSkippedSteps(now time.Time) {
+	const minJump = 1 // percentage points; a linear ramp that has only just begun is no surprise
+	for _, item := range d.written {
+		start, first := item.RolloutStart()
+		current := item.RolloutPercent(now)
+
+		before := first
+		if old := d.base.Get(item.Name); old != nil {
+			before = max(before, old.RolloutPercent(now))
+			if oldStart, _ := old.RolloutStart(); oldStart.Equal(start) { // a change to a ramp that is under way here
+				continue
+			}
+		}
+
+		if current >= before+minJump {
+			d.warnf("%s: its rollout began at %s, so %s gets %g%% at once; move the steps to the future to ramp up from %g%%",
+				item.Name, start.UTC().Format(time.RFC3339), d.commit.Set, current, first)
+		}
+	}
 }
 
 // warnOfDifferences warns if a flag that is promoted from source will behave differently in the draft's set.

@@ -200,7 +200,7 @@ func (s *Store) Kill(ctx context.Context, req *pb.KillRequest, action string) (*
 }
 
 // Revert restores an earlier definition of a flag or segment, as a new revision. action is recorded in the history; the default is
-// revert.
+// revert. Any other action is automatic, and stops the restored rollout, whose later steps would release the feature again.
 func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kind, action string) (*pb.Item, error) {
 	id, name, err := parseTarget(req, kind)
 	if err != nil {
@@ -218,6 +218,9 @@ func (s *Store) Revert(ctx context.Context, req *pb.RevertRequest, kind eval.Kin
 		}
 
 		item, err := eval.Parse(name, []byte(definition))
+		if now := s.Now(); err == nil && action != "" && item.RolloutEnd().After(now) {
+			item, err = stopRollout(item, now)
+		}
 		if err == nil {
 			d.put(item, cmp.Or(action, "revert"), killed)
 		}
