@@ -75,3 +75,37 @@ func (r *row) outstandingDebt() *debt {
 	}
 	return nil
 }
+
+// removeDebt returns the number of tokens that are used beyond the limit at now, and removes them from the state, so that they can be
+// charged to a new one.
+func (r *row) removeDebt(now fsm.Time) int64 {
+	if bucket, ok := r.state.(bucketState); ok && bucket.capacity().burst != 0 {
+		owed := max(r.state.carried(now, r.expires)-bucket.capacity().burst, 0)
+		r.state.give(now, owed)
+		return owed
+	}
+
+	d := r.outstandingDebt()
+	if d == nil {
+		return 0
+	}
+
+	// A row that was written below DebtLevel may lack the rules, and then gets no credit for the time since the last command.
+	if r.rules != nil {
+		r.state.advance(r.rules, now, 0)
+	}
+	return d.pay(d.owed)
+}
+
+// debtChangesWindow reports whether p changes the length of a fixed window that is in debt. Such a counter must start anew, because
+// it would otherwise count the time since its old window began as new windows that have paid off debt. r.rules must not be nil.
+func (r *row) debtChangesWindow(p *Params) bool {
+	if p.belowDebtLevel || r.alg != FixedWindow || r.outstandingDebt() == nil {
+		return false
+	}
+
+	if p.Calendar == Zoned && r.rules.Calendar == Zoned { // days and months vary in length, but by less than a factor of two
+		return p.Window > 2*r.rules.Window || r.rules.Window > 2*p.Window
+	}
+	return p.Calendar != r.rules.Calendar || p.Window != r.rules.Window
+}

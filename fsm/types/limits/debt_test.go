@@ -157,3 +157,36 @@ func TestRejectedReserveLeavesCachedRowUnchanged(t *testing.T) {
 		t.Fatalf("settle = %v %s, want OK", r.Code, r.Body)
 	}
 }
+
+func TestDebtSurvivesAlgorithmChange(t *testing.T) {
+	for _, before := range tokenAlgorithms {
+		for _, after := range tokenAlgorithms {
+			s := newShard(t)
+			s.record(10_000, tenPerSecond(before))
+			s.now += 400_000
+
+			s.take(1, tenPerSecond(after))
+			s.wantDeniedFor(tenPerSecond(after), 598_000, 602_000)
+			s.check()
+			s.drain()
+		}
+	}
+}
+
+func TestDebtSurvivesShorterFixedWindow(t *testing.T) {
+	s := newShard(t)
+	s.record(1000, limit(1, Params{Algorithm: FixedWindow, Rate: 10, Window: Month.Window(), Calendar: Month}))
+
+	s.take(1, tenPerSecond(FixedWindow))
+	s.wantDeniedFor(tenPerSecond(FixedWindow), 99_000, 100_000)
+}
+
+func TestDebtCountsAsUsageUnderHigherLimit(t *testing.T) {
+	for _, before := range tokenAlgorithms {
+		for _, after := range tokenAlgorithms {
+			s := newShard(t)
+			s.record(300, limit(1, params(before, 10, longWindow)))
+			s.wantRemaining(limit(1, params(after, 1000, longWindow)), 700)
+		}
+	}
+}

@@ -87,6 +87,8 @@ type Params struct {
 	// belowRulesLevel selects the behaviour of feature levels below fsm.RulesLevel: window algorithms do not carry excess usage (debt)
 	// into later windows, and SlidingWindow rounds the weighted count of the previous window up instead of down.
 	belowRulesLevel bool
+	// belowDebtLevel selects the behaviour of feature levels below DebtLevel.
+	belowDebtLevel bool
 }
 
 // Upper bounds for Params. MaxWindow is in milliseconds.

@@ -7,6 +7,10 @@ import (
 // TypeID is the data type's number.
 const TypeID = 1
 
+// DebtLevel is the feature level from which a debt survives a change of the algorithm or the window, and a credit cannot return
+// tokens that are reserved or leased.
+const DebtLevel = fsm.MessagesLevel
+
 // Operation numbers, as stored in the Raft log.
 const (
 	OpTake       = 1

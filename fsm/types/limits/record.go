@@ -2,6 +2,7 @@ package limits
 
 import (
 	"encoding/binary"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage/wire"
@@ -11,7 +12,7 @@ import (
 // known afterwards.
 type RecordRequest struct {
 	// Tokens are charged if positive. If negative, that many tokens are credited: they no longer count as used. The most
-	// recently used tokens are credited first.
+	// recently used tokens are credited first. Reserved and leased tokens are not credited.
 	Tokens int64
 	Limits []Limit
 }
@@ -48,7 +49,7 @@ func record(tx *fsm.Tx, req *RecordRequest) (*TakeResult, error) {
 		case req.Tokens > 0:
 			r.charge(p, d.now, req.Tokens)
 		default:
-			r.state.credit(d.now, -req.Tokens)
+			r.credit(p, d.now, -req.Tokens)
 			r.state.advance(p, d.now, r.outstanding()) // a bucket cannot be more than full
 		}
 	}
@@ -58,4 +59,27 @@ func record(tx *fsm.Tx, req *RecordRequest) (*TakeResult, error) {
 	clear(d.short[:])
 	d.store(tx, req.Tokens > 0)
 	return result, nil
+}
+
+// credit returns up to n used tokens. It leaves reserved and leased tokens in use, because they are returned when their hold ends.
+func (r *row) credit(p *Params, now fsm.Time, n int64) {
+	window, ok := r.state.(debtState)
+	if !ok || p.belowDebtLevel { // a bucket needs no protection, because it never fills beyond its burst minus the held tokens
+		r.state.credit(now, n)
+		return
+	}
+
+	n -= window.debts().pay(n)
+	if n == 0 {
+		return
+	}
+
+	// Set the held tokens aside during the credit. In this order, a sliding log mostly changes at its end.
+	for _, h := range slices.Backward(r.holds) {
+		r.state.give(h.at, int64(h.n))
+	}
+	r.state.credit(now, n)
+	for _, h := range r.holds {
+		r.state.take(h.at, int64(h.n))
+	}
 }

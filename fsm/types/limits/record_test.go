@@ -36,6 +36,24 @@ func TestRecordedUsageCanExceedLimit(t *testing.T) {
 	})
 }
 
+func TestCreditDoesNotReturnHeldTokens(t *testing.T) {
+	eachAlgorithm(t, leasable, func(t *testing.T, a Algorithm) {
+		s := newShard(t)
+		l := limit(1, params(a, 10, longWindow))
+		s.take(2, l)
+		s.reserve(1, 1000, 4, l)
+		s.lease(2, 1000, nil, l)
+
+		s.record(-10, l)
+		s.wantRemaining(l, 4)
+
+		s.take(4, l)
+		s.settle(SettleRequest{ID: 1, Mode: Charge, Keys: []Key{l.Key}})
+		s.wantRemaining(l, 4)
+		s.check()
+	})
+}
+
 func TestCreditOnUnusedCounterStoresNothing(t *testing.T) {
 	eachAlgorithm(t, everyAlgorithm, func(t *testing.T, a Algorithm) {
 		s := newShard(t)

@@ -20,7 +20,7 @@ type row struct {
 	stored  bool      // the row is in the store and in the expiry index
 	home    Home
 	// rules is a copy of the Params of the last command. A settle command carries no Params, so they are saved while the
-	// counter has holds. The field is always nil at feature levels below fsm.RulesLevel.
+	// counter has holds or a debt; see saveRules. The field is always nil at feature levels below fsm.RulesLevel.
 	rules *Params
 }
 
@@ -81,12 +81,18 @@ func (r *row) drop(i int) { r.holds = append(r.holds[:i], r.holds[i+1:]...) }
 
 // advance moves the counter forward to now, under the rules p.
 func (r *row) advance(p *Params, now fsm.Time) {
-	// When the algorithm changes, usage and holds are carried over to a new state.
-	var carried int64
-	if r.alg != p.Algorithm {
-		if p.Algorithm != Concurrency { // slots are not tokens
+	// When the algorithm changes, usage, debt and holds are carried over to a new state.
+	var carried, owed int64
+	if r.alg != p.Algorithm || (r.rules != nil && r.debtChangesWindow(p)) {
+		switch {
+		case p.Algorithm == Concurrency: // slots are not tokens
+		case p.belowDebtLevel:
+			carried = r.carried(now)
+		default:
+			owed = r.removeDebt(now)
 			carried = r.carried(now)
 		}
+
 		r.restart(p.Algorithm)
 		r.migrateHolds(p, now)
 	}
@@ -120,10 +126,13 @@ func (r *row) advance(p *Params, now fsm.Time) {
 	if carried > 0 { // capped at the free tokens, so that changing the algorithm causes no debt
 		r.state.take(now, min(carried, max(r.state.free(p), 0)))
 	}
+	if owed > 0 {
+		r.charge(p, now, owed)
+	}
 }
 
 // carried returns how many used tokens must be carried over to a new algorithm, excluding those of holds. For a counter
-// in debt it returns MaxRate, so that the new algorithm starts with no free tokens.
+// that still has its debt, as it does below DebtLevel, it returns MaxRate, so that the new algorithm starts with no free tokens.
 func (r *row) carried(now fsm.Time) int64 {
 	switch {
 	case r.alg == 0, r.outstandingDebt() != nil && now >= r.expires:

@@ -210,6 +210,7 @@ func (d *decision) load(tx *fsm.Tx, limits []Limit) error {
 
 		d.rows[i] = r
 		limits[i].belowRulesLevel = tx.Level() < fsm.RulesLevel
+		limits[i].belowDebtLevel = tx.Level() < DebtLevel
 	}
 	return nil
 }
@@ -236,10 +237,12 @@ func (d *decision) store(tx *fsm.Tx, taken bool) {
 	}
 }
 
-// saveRules saves p in the row while the counter has holds, because the command that settles a hold carries no rules.
+// saveRules saves p in the row while the counter has holds, because the command that settles a hold carries no rules. It also does
+// so while the counter has a debt, which is paid off under these rules until the next command.
 func (r *row) saveRules(p *Params) {
+	isNeeded := len(r.holds) > 0 || (!p.belowDebtLevel && r.outstandingDebt() != nil)
 	switch {
-	case len(r.holds) == 0 || p.Algorithm == Concurrency || p.belowRulesLevel:
+	case !isNeeded || p.Algorithm == Concurrency || p.belowRulesLevel:
 		r.rules = nil
 	case r.rules == nil || *r.rules != *p:
 		r.rules = new(*p)

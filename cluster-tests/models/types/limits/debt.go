@@ -33,3 +33,32 @@ func (m *meter) charge(now fsm.Time, n int64) {
 	m.use(now, withinLimit)
 	m.debt += n - withinLimit
 }
+
+// removeDebt returns the tokens that are used beyond the limit at now, and removes them, so that advance can charge them under new
+// rules.
+func (m *meter) removeDebt(now fsm.Time) int64 {
+	if m.belowDebtLevel || m.rules.Window == 0 {
+		return 0
+	}
+
+	if m.rules.Algorithm.HasBurst() {
+		m.fill(m.rules, now, 0)
+		owed := max(-m.free(now), 0)
+		m.refund(now, owed)
+		return owed
+	}
+
+	if m.debt > 0 && m.hasSavedRules {
+		m.fill(m.rules, now, 0)
+	}
+	return m.payDebt(m.debt)
+}
+
+// debtChangesWindow reports whether the meter is a fixed window in debt whose length differs in rules. It then starts anew, as for
+// another algorithm.
+func (m *meter) debtChangesWindow(rules limits.Params) bool {
+	if m.belowDebtLevel || !m.hasSavedRules || m.debt == 0 || m.rules.Algorithm != limits.FixedWindow {
+		return false
+	}
+	return rules.Calendar != m.rules.Calendar || rules.Window != m.rules.Window
+}

@@ -75,6 +75,7 @@ func (l *model) newCommand(m *models.ExecContext, requested []limits.Limit) *com
 		}
 
 		mtr.belowRulesLevel = m.OldRules
+		mtr.belowDebtLevel = m.Level < limits.DebtLevel
 		cmd.counters = append(cmd.counters, mtr)
 	}
 
@@ -97,7 +98,7 @@ func (cmd *command) store(taken bool) {
 	for i, mtr := range cmd.counters {
 		if mtr.stored || (taken && !cmd.insufficient[i]) {
 			mtr.expiresAt = mtr.expiryTime(cmd.moment.Now)
-			mtr.hadHolds = len(mtr.holds) > 0
+			mtr.hasSavedRules = len(mtr.holds) > 0 || (mtr.debt > 0 && !mtr.belowDebtLevel)
 			cmd.put(cmd.moment, cmd.requested[i].Key, mtr)
 		}
 	}
@@ -341,7 +342,7 @@ func (l *model) settle(m *models.ExecContext, req *limits.SettleRequest) (*limit
 			continue
 		}
 
-		if mtr.belowRulesLevel || !mtr.hadHolds { // the state machine cannot advance the counter, because it stored no rules for it
+		if mtr.belowRulesLevel || !mtr.hasSavedRules { // the state machine cannot advance the counter, because it stored no rules for it
 			mtr.expireNonLeaseHolds(m.Now)
 		} else {
 			mtr.advance(mtr.rules, m.Now)
@@ -534,7 +535,7 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
 
-	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.belowRulesLevel}, requested)
+	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.belowRulesLevel, Level: fsm.Level}, requested)
 	for i, each := range cmd.counters {
 		cmd.counters[i] = each.clone()
 	}

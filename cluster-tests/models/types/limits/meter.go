@@ -30,9 +30,11 @@ type meter struct {
 	// belowRulesLevel is set if the last command with limit parameters was written below fsm.RulesLevel. At those levels there is
 	// no debt, and a sliding window rounds up.
 	belowRulesLevel bool
-	// hadHolds is set if the meter had holds after the last command with limit parameters. A settle command carries no
-	// parameters, and can advance the meter only in that case.
-	hadHolds bool
+	// belowDebtLevel is the same for limits.DebtLevel. Below it, a new algorithm drops the debt, and a credit can return held tokens.
+	belowDebtLevel bool
+	// hasSavedRules is set if the meter had holds or, from limits.DebtLevel on, a debt after the last command with limit parameters. A
+	// settle command carries no parameters, and can advance the meter only in that case.
+	hasSavedRules bool
 	// uses contains the entries of a sliding log.
 	uses []use
 
@@ -125,9 +127,10 @@ func (m *meter) outstanding() (n int64) {
 // advance moves the meter to now under the given rules, expiring holds in order on the way. If the algorithm has changed,
 // it carries the used tokens over.
 func (m *meter) advance(rules limits.Params, now fsm.Time) {
-	var spent int64
-	if m.rules.Algorithm != rules.Algorithm {
+	var spent, owed int64
+	if m.rules.Algorithm != rules.Algorithm || m.debtChangesWindow(rules) {
 		if rules.Algorithm != limits.Concurrency {
+			owed = m.removeDebt(now)
 			spent = m.spent(now)
 		}
 		m.restart(rules.Algorithm)
@@ -143,6 +146,9 @@ func (m *meter) advance(rules limits.Params, now fsm.Time) {
 	m.fill(rules, now, m.outstanding())
 	if spent > 0 {
 		m.use(now, min(spent, max(m.free(now), 0)))
+	}
+	if owed > 0 {
+		m.charge(now, owed)
 	}
 }
 
@@ -199,7 +205,10 @@ func (m *meter) spent(now fsm.Time) int64 {
 func (m *meter) restart(a limits.Algorithm) {
 	keeps := m.keepsReservations(a)
 	held := slices.DeleteFunc(m.holds, func(h hold) bool { return h.kind == slotHold || (h.kind != leaseHold && !keeps) })
-	*m = meter{rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held, belowRulesLevel: m.belowRulesLevel}
+	*m = meter{
+		rules: limits.Params{Algorithm: a}, stored: m.stored, expiresAt: m.expiresAt, holds: held,
+		belowRulesLevel: m.belowRulesLevel, belowDebtLevel: m.belowDebtLevel,
+	}
 }
 
 // keepsReservations reports whether reservations survive a change to algorithm a. They are dropped on a reset, and on a
@@ -450,6 +459,15 @@ func (m *meter) refund(at fsm.Time, n int64) {
 // credit gives back n used tokens, starting with the most recently used ones.
 func (m *meter) credit(n int64) {
 	n -= m.payDebt(n)
+
+	// Held tokens come back only when their hold ends. For a bucket, fill ensures that.
+	if n > 0 && !m.belowDebtLevel && !m.rules.Algorithm.HasBurst() {
+		for _, h := range m.holds {
+			m.refund(h.at, h.n)
+			defer m.use(h.at, h.n)
+		}
+	}
+
 	switch m.rules.Algorithm {
 	case limits.TokenBucket, limits.LeakyBucket:
 		m.refund(0, n)
