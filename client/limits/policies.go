@@ -185,6 +185,10 @@ const Everyone = "*"
 
 // AssignOptions are the optional arguments of [Service.Assign]. Blocked and Unlimited exclude each other, and also Limit and Burst.
 type AssignOptions struct {
+	// Field is the field of a [Request] that the names are compared with: ScopeClient or, if the policy does not count by client, one of
+	// ScopeAPIKey, ScopeRegion and ScopeResource that it counts by. The default is the first of these three in the policy's scope, and
+	// otherwise ScopeClient.
+	Field Scope
 	// Limit, Burst and Priority replace the policy's values for these clients.
 	Limit, Burst uint32
 	Priority     *int32
@@ -196,15 +200,15 @@ type AssignOptions struct {
 	From, Until time.Time
 }
 
-// Assign applies a policy to 1 to 1000 clients, and replaces their earlier assignments to it. A client is a value of Request.Client,
-// [Everyone], or a network such as 192.0.2.0/24 if the policy counts by IP address. A client's own assignment takes precedence over
-// that of Everyone.
+// Assign applies a policy to 1 to 1000 clients, and replaces their earlier assignments to it. A client is a value of the field in
+// [AssignOptions], [Everyone], or a network such as 192.0.2.0/24 if the policy counts by IP address. A client's own assignment takes
+// precedence over that of Everyone. The cluster stores and lists an API key only as its hash.
 //
 // If some clients are invalid, the others are still assigned, and the error is a client.ErrInvalid.
 func (s *Service) Assign(ctx context.Context, policy string, clients []string, opts *AssignOptions) error {
 	opts = cmp.Or(opts, &AssignOptions{})
 	req := &limitspb.AssignClientsRequest{
-		PolicyId: policy, ClientIds: clients,
+		PolicyId: policy, ClientIds: clients, Field: string(opts.Field),
 		Priority: opts.Priority, Blocked: opts.Blocked, Unlimited: opts.Unlimited,
 		EffectiveFrom: conn.Timestamp(opts.From), EffectiveTo: conn.Timestamp(opts.Until),
 	}

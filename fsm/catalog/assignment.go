@@ -19,7 +19,8 @@ type Assign struct {
 	To       fsm.Time `json:",omitempty"`
 	Actor    string
 
-	// Burst, Blocked and Unlimited are copied to the Assignment fields of the same names.
+	// Field, Burst, Blocked and Unlimited are copied to the Assignment fields of the same names. Field requires FieldsLevel.
+	Field     string `json:",omitempty"`
 	Burst     uint32 `json:",omitempty"`
 	Blocked   bool   `json:",omitempty"`
 	Unlimited bool   `json:",omitempty"`
@@ -30,10 +31,14 @@ type Assign struct {
 
 // AssignmentFor returns the assignment that the command stores for a client.
 func (a *Assign) AssignmentFor(policy uint32, client string) Assignment {
-	return Assignment{
+	stored := Assignment{
 		Policy: policy, Client: client, Rate: a.Rate, Priority: a.Priority, From: a.From, To: a.To,
 		Burst: a.Burst, Blocked: a.Blocked, Unlimited: a.Unlimited,
 	}
+	if client != Everyone {
+		stored.Field = a.Field
+	}
+	return stored
 }
 
 // MaxAssign is the maximum number of clients in one Assign command.
@@ -82,7 +87,7 @@ func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	}
 
 	return Body[uint32]{uint32(len(clients))}, e.finish(p.Number, AuditEntry{
-		Actor: req.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients),
+		Actor: req.V.Actor, Action: "assign", Revision: p.Revision, Detail: summary(clients), Field: req.V.Field,
 	})
 }
 
@@ -108,6 +113,13 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 		return Body[uint32]{}, err
 	}
 
+	var first Assignment
+	if len(removed) > 0 {
+		if first, _, err = FindAssignment(tx, p.Number, removed[0]); err != nil {
+			return Body[uint32]{}, err
+		}
+	}
+
 	if err := addToTotal(tx, List{ClientsOf: p.Number}, -len(removed)); err != nil {
 		return Body[uint32]{}, err
 	}
@@ -117,7 +129,7 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	}
 
 	return Body[uint32]{uint32(len(removed))}, e.finish(p.Number, AuditEntry{
-		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(removed),
+		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(removed), Field: first.Field,
 	})
 }
 
@@ -148,16 +160,24 @@ func distinct(clients []string) []string {
 	return list
 }
 
+// noClients is the summary of an empty list.
+const noClients = "no clients"
+
 // summary describes clients in one line for the audit log.
 func summary(clients []string) string {
 	switch n := len(clients); n {
 	case 0:
-		return "no clients"
+		return noClients
 	case 1:
 		return clients[0]
 	default:
 		return fmt.Sprintf("%s and %d more", clients[0], n-1)
 	}
+}
+
+// FindAssignment returns the assignment of a client to a policy. r is a view of the catalog's keys.
+func FindAssignment(r kv.Reader, policy uint32, client string) (a Assignment, found bool, err error) {
+	return get[Assignment](r, assignmentKey(client, policy))
 }
 
 // AssignmentsOf returns all assignments of a client. r is a view of the catalog's keys.

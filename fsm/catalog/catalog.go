@@ -50,6 +50,8 @@ const (
 	OpSetNoLeaders  = 19
 	OpPinLeader     = 20
 
+	OpHashAPIKeys = 21
+
 	OpGetPolicy    = 64
 	OpListPolicies = 65
 	OpListClients  = 66
@@ -86,6 +88,7 @@ func Type(kinds ...SettingOwner) fsm.Type {
 			fsm.Command(OpSetLeaderZone, "set_leader_zone", setLeaderZone).Since(fsm.HealthLevel),
 			fsm.Command(OpSetNoLeaders, "set_no_leaders", setNoLeaders).Since(fsm.HealthLevel),
 			fsm.Command(OpPinLeader, "pin_leader", pinLeader).Since(fsm.HealthLevel),
+			fsm.Command(OpHashAPIKeys, "hash_api_keys", fencedBy(limitsID, hashAPIKeys)).Since(FieldsLevel),
 			fsm.QueryOp(OpGetPolicy, "get_policy", getPolicy),
 			fsm.QueryOp(OpListPolicies, "list_policies", listPolicies),
 			fsm.QueryOp(OpListClients, "list_clients", listClients),

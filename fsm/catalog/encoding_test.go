@@ -97,6 +97,9 @@ func formats() map[string]format {
 		"assignment":           formatOf(assignment),
 		"assignment_plain":     formatOf(Assignment{Policy: 1, Client: "a"}),
 		"assignment_burst":     formatOf(Assignment{Policy: 1, Client: "a", Burst: 7, Blocked: true, Unlimited: true}),
+		"assignment_field":     formatOf(Assignment{Policy: 1, Client: "a", Field: "region"}),
+		"assign_field":         formatOf(Assign{Policy: "p12", Clients: []string{"a"}, Field: "region"}),
+		"audit_field":          formatOf(AuditEntry{At: at, Action: "assign", Revision: 1, Detail: "a", Field: "region"}),
 		"change_policy":        formatOf(Change{Revision: 1 << 40, Policy: 12}),
 		"change_client":        formatOf(Change{Revision: 1, Client: "a"}),
 		"change_domain":        formatOf(Change{Revision: 2, Domain: "d"}),
@@ -196,7 +199,7 @@ func TestOperationNumbersAndNamesDoNotChange(t *testing.T) {
 		1: "bootstrap", 2: "put_node", 3: "add_replica", 4: "set_replica", 5: "create_policy", 6: "update_policy",
 		7: "delete_policy", 8: "assign", 9: "unassign", 10: "put_domain", 11: "put_session_policy",
 		12: "set_node", 13: "set_cluster", 14: "edit_setting", 15: "store_total", 16: "begin_split", 17: "finish_split",
-		18: "set_leader_zone", 19: "set_no_leaders", 20: "pin_leader",
+		18: "set_leader_zone", 19: "set_no_leaders", 20: "pin_leader", 21: "hash_api_keys",
 		64: "get_policy", 65: "list_policies", 66: "list_clients", 67: "history", 68: "topology", 69: "events",
 	}
 

@@ -342,7 +342,7 @@ func (m *model) assign(req Assign, now fsm.Time, isUnassign bool) (fsm.Code, uin
 		if isUnassign {
 			delete(m.assignments, policyClient{n, client})
 		} else {
-			m.assignments[policyClient{n, client}] = Assignment{n, client, req.Rate, req.Priority, req.From, req.To, req.Burst, req.Blocked, req.Unlimited}
+			m.assignments[policyClient{n, client}] = Assignment{n, client, req.Rate, req.Priority, req.From, req.To, req.Burst, req.Blocked, req.Unlimited, req.Field}
 		}
 		m.appendChange(Change{Client: client})
 	}

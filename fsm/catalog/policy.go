@@ -68,6 +68,10 @@ type Assignment struct {
 	Burst     uint32 `json:",omitempty"` // replaces the policy's burst unless 0
 	Blocked   bool   `json:",omitempty"` // the policy denies all requests of the client
 	Unlimited bool   `json:",omitempty"` // the policy does not limit the client
+
+	// Field is the field of a check that Client is compared with, such as "client" or "api_key". It is empty for Everyone and in
+	// assignments from below FieldsLevel, which are compared with the client and with every value that the policy counts by.
+	Field string `json:",omitempty"`
 }
 
 // Change identifies a record that has changed. Changes are numbered from 1 and kept in a ring buffer, which serves as a
@@ -102,6 +106,7 @@ type AuditEntry struct {
 	Revision uint32
 	Policy   *Policy `json:",omitempty"` // the policy after the change
 	Detail   string  `json:",omitempty"`
+	Field    string  `json:",omitempty"` // Assignment.Field of the client that Detail names
 }
 
 // edit tracks one command that changes policies, assignments, domains or session policies. The command calls beginEdit,

@@ -850,8 +850,13 @@ func (*DeletePolicyResponse) Descriptor() ([]byte, []int) {
 type AssignClientsRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	PolicyId string                 `protobuf:"bytes,1,opt,name=policy_id,json=policyId,proto3" json:"policy_id,omitempty"`
-	// 1 to 1000 client ids, or "*" for every client. A client's own assignment replaces that of "*".
+	// 1 to 1000 client ids or other values of field, or "*" for every client. A client's own assignment replaces that of "*".
+	// An API key is stored and shown only as its hash: "key-sha256:" and 64 hex digits. That hash is accepted in place of the key.
 	ClientIds []string `protobuf:"bytes,2,rep,name=client_ids,json=clientIds,proto3" json:"client_ids,omitempty"`
+	// The field of a check that client_ids are compared with: client or, if the policy does not count by client, one of api_key,
+	// region and resource that is in its scope. "any" stands for all of these. The default is the first of them that the policy
+	// counts by, and otherwise client. In a policy that counts by ip, an address or a network is always compared with ip.
+	Field string `protobuf:"bytes,11,opt,name=field,proto3" json:"field,omitempty"`
 	// Rate, burst and priority for these clients, instead of the policy's.
 	OverrideRateLimit     *uint32 `protobuf:"varint,3,opt,name=override_rate_limit,json=overrideRateLimit,proto3,oneof" json:"override_rate_limit,omitempty"`
 	OverrideBurstCapacity *uint32 `protobuf:"varint,7,opt,name=override_burst_capacity,json=overrideBurstCapacity,proto3,oneof" json:"override_burst_capacity,omitempty"`
@@ -912,6 +917,13 @@ func (x *AssignClientsRequest) GetClientIds() []string {
 		return x.ClientIds
 	}
 	return nil
+}
+
+func (x *AssignClientsRequest) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
 }
 
 func (x *AssignClientsRequest) GetOverrideRateLimit() uint32 {
@@ -1079,7 +1091,7 @@ func (x *RejectedClient) GetReason() string {
 type UnassignClientsRequest struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	PolicyId string                 `protobuf:"bytes,1,opt,name=policy_id,json=policyId,proto3" json:"policy_id,omitempty"`
-	// 1 to 1000 client ids.
+	// 1 to 1000 client ids or other assigned values. For an API key, give the key or its hash.
 	ClientIds []string `protobuf:"bytes,2,rep,name=client_ids,json=clientIds,proto3" json:"client_ids,omitempty"`
 	// Internal: the errors of the client_ids that cannot be decoded, by index.
 	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1292,8 +1304,10 @@ type Assignment struct {
 	OverrideBurstCapacity *uint32                `protobuf:"varint,6,opt,name=override_burst_capacity,json=overrideBurstCapacity,proto3,oneof" json:"override_burst_capacity,omitempty"`
 	Blocked               bool                   `protobuf:"varint,7,opt,name=blocked,proto3" json:"blocked,omitempty"`
 	Unlimited             bool                   `protobuf:"varint,8,opt,name=unlimited,proto3" json:"unlimited,omitempty"`
-	unknownFields         protoimpl.UnknownFields
-	sizeCache             protoimpl.SizeCache
+	// In a response, it is empty for "*", for networks, and for clients if the policy can have no other names.
+	Field         string `protobuf:"bytes,9,opt,name=field,proto3" json:"field,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Assignment) Reset() {
@@ -1380,6 +1394,13 @@ func (x *Assignment) GetUnlimited() bool {
 		return x.Unlimited
 	}
 	return false
+}
+
+func (x *Assignment) GetField() string {
+	if x != nil {
+		return x.Field
+	}
+	return ""
 }
 
 type ListClientsResponse struct {
@@ -2437,11 +2458,12 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"_time_zone\"8\n" +
 	"\x13DeletePolicyRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\"\x16\n" +
-	"\x14DeletePolicyResponse\"\xa0\x05\n" +
+	"\x14DeletePolicyResponse\"\xbc\x05\n" +
 	"\x14AssignClientsRequest\x12!\n" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12#\n" +
 	"\n" +
-	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\x129\n" +
+	"client_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\tclientIds\x12\x1a\n" +
+	"\x05field\x18\v \x01(\tB\x04\x88\xc3$\x01R\x05field\x129\n" +
 	"\x13override_rate_limit\x18\x03 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11overrideRateLimit\x88\x01\x01\x12A\n" +
 	"\x17override_burst_capacity\x18\a \x01(\rB\x04\x88\xc3$\x01H\x01R\x15overrideBurstCapacity\x88\x01\x01\x12%\n" +
 	"\bpriority\x18\x04 \x01(\x05B\x04\x88\xc3$\x01H\x02R\bpriority\x88\x01\x01\x12G\n" +
@@ -2487,7 +2509,7 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\tpolicy_id\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\bpolicyId\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
 	"\n" +
-	"page_token\x18\x03 \x01(\tR\tpageToken\"\xdb\x03\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"\xf7\x03\n" +
 	"\n" +
 	"Assignment\x12!\n" +
 	"\tclient_id\x18\x01 \x01(\tB\x04\x88\xc3$\x03R\bclientId\x129\n" +
@@ -2497,7 +2519,8 @@ const file_holdfast_v1_policy_proto_rawDesc = "" +
 	"\feffective_to\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\veffectiveTo\x12A\n" +
 	"\x17override_burst_capacity\x18\x06 \x01(\rB\x04\x88\xc3$\x01H\x02R\x15overrideBurstCapacity\x88\x01\x01\x12\x18\n" +
 	"\ablocked\x18\a \x01(\bR\ablocked\x12\x1c\n" +
-	"\tunlimited\x18\b \x01(\bR\tunlimitedB\x16\n" +
+	"\tunlimited\x18\b \x01(\bR\tunlimited\x12\x1a\n" +
+	"\x05field\x18\t \x01(\tB\x04\x88\xc3$\x01R\x05fieldB\x16\n" +
 	"\x14_override_rate_limitB\v\n" +
 	"\t_priorityB\x1a\n" +
 	"\x18_override_burst_capacity\"\x95\x01\n" +

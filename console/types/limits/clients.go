@@ -16,6 +16,7 @@ import (
 
 var (
 	assignFields = form.Fields{
+		{Name: "field", Label: "Compare with", Help: "client, api_key, region or resource. If empty, what the policy counts by."},
 		{Name: "override_rate_limit", Flag: "rate", Label: "Own rate", Help: "If empty, the policy's rate applies."},
 		{Name: "override_burst_capacity", Flag: "burst", Label: "Own burst"},
 		{Name: "priority", Label: "Own priority"},
@@ -210,10 +211,25 @@ func assign(r *page.Request) (page.Done, error) {
 		return page.Done{}, err
 	}
 
-	resp, err := pb.NewPoliciesClient(r.Conn).AssignClients(r.Context(), req)
+	api := pb.NewPoliciesClient(r.Conn)
+	p, err := api.GetPolicy(r.Context(), &pb.GetPolicyRequest{PolicyId: req.PolicyId})
+	if err != nil {
+		return page.Done{}, err
+	}
+
+	// The command is stored in the flash cookie, so it must not contain API keys.
+	args := []string{req.PolicyId}
+	for _, id := range req.ClientIds {
+		if strings.Contains(p.Scope, "api_key") && req.Field != "client" && id != "*" {
+			id = "KEY"
+		}
+		args = append(args, id)
+	}
+
+	resp, err := api.AssignClients(r.Context(), req)
 	return page.Done{
 		Message: fmt.Sprintf("Assignments saved: %d.", resp.GetAssigned()),
-		Command: form.Command("policy assign", assignFields.Flags(req), append([]string{req.PolicyId}, req.ClientIds...)...),
+		Command: form.Command("policy assign", assignFields.Flags(req), args...),
 	}, err
 }
 

@@ -191,12 +191,12 @@ func (d *planBuilder) addAssignmentEdits(req *catalog.Assign, assign bool) (err 
 
 		edit := change.Edit{Noun: change.Policy, Name: p.Name, Client: client, Revision: uint64(p.Number)<<32 | uint64(p.Revision), Message: new(pb.Assignment)}
 		if i := slices.IndexFunc(list, func(a catalog.Assignment) bool { return a.Policy == p.Number }); i >= 0 {
-			edit.Before = change.JSON(assignmentMessage(list[i]))
+			edit.Before = change.JSON(assignmentMessage(&changed.Policy, list[i]))
 		}
 
 		if assign {
 			changed.added = append(changed.added, req.AssignmentFor(p.Number, client))
-			edit.After = change.JSON(assignmentMessage(req.AssignmentFor(p.Number, client)))
+			edit.After = change.JSON(assignmentMessage(&changed.Policy, req.AssignmentFor(p.Number, client)))
 		}
 		d.Edits = append(d.Edits, edit)
 	}

@@ -1,6 +1,7 @@
 package limits
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"reflect"
@@ -8,8 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-
-	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
@@ -20,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
@@ -202,36 +202,43 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {
-		c.ClientId = policy.CanonicalName(&p, c.ClientId)
-		req := &pb.AssignClientsRequest{
-			PolicyId: p.Name, ClientIds: []string{c.ClientId}, OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
-			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
-		}
 		if err := checkClientID(c.ClientId); err != nil {
 			return err
 		}
-		if listed[c.ClientId] {
-			return serve.Invalidf("client %q is listed twice", c.ClientId)
-		}
 
-		listed[c.ClientId] = true
+		req := &pb.AssignClientsRequest{
+			PolicyId: p.Name, ClientIds: []string{c.ClientId}, Field: c.Field,
+			OverrideRateLimit: c.OverrideRateLimit, OverrideBurstCapacity: c.OverrideBurstCapacity,
+			Priority: c.Priority, EffectiveFrom: c.EffectiveFrom, EffectiveTo: c.EffectiveTo, Blocked: c.Blocked, Unlimited: c.Unlimited,
+		}
 		want, err := a.newAssign(p, req, req.ClientIds)
 		if err != nil {
-			return fmt.Errorf("client %q: %w", c.ClientId, err)
+			return fmt.Errorf("client %q: %w", policy.StoredName(&p, cmp.Or(c.Field, policy.FieldAny), c.ClientId), err)
 		}
 
+		name := want.Clients[0]
+		if listed[name] {
+			return serve.Invalidf("client %q is listed twice", name)
+		}
+		listed[name] = true
+		c.ClientId = hideKey(ctx, c.ClientId, name)
+
 		want.Actor = a.actor
-		old, found, err := a.assignment(c.ClientId, p.Number)
+		old, found, err := a.assignment(name, p.Number)
 		switch {
 		case err != nil:
 			return err
-		case found && reflect.DeepEqual(old, want.AssignmentFor(p.Number, c.ClientId)):
+		case found && proto.Equal(assignmentMessage(&p, old), assignmentMessage(&p, want.AssignmentFor(p.Number, name))):
 			continue
+		}
+
+		if err := checkField(ctx, a.view, &p, &want, req.ClientIds); err != nil {
+			return fmt.Errorf("client %q: %w", name, err)
 		}
 
 		if n := len(commands); n > 0 && len(commands[n-1].Clients) < catalog.MaxAssign &&
 			reflect.DeepEqual(want.AssignmentFor(0, ""), commands[n-1].AssignmentFor(0, "")) {
-			commands[n-1].Clients = append(commands[n-1].Clients, c.ClientId)
+			commands[n-1].Clients = append(commands[n-1].Clients, name)
 			continue
 		}
 		commands = append(commands, want)

@@ -16,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
+	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -79,6 +80,10 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	env.Node.HandleGather(topicTop, l.localTop)
 	p := &policies{node: env.Node, table: env.Table, resolver: l.resolver, envoy: envoy, importing: make(chan struct{}, 1)}
+	env.Go(func(ctx context.Context) {
+		leaderjob.WhileLeading(ctx, env.Node, leaderjob.Options{Catalog: true, Interval: hashingInterval}, p.hashPlainKeys)
+	})
+
 	envoyCheck := serve.Handled("ShouldRateLimit", 0, serve.Write, serve.Traffic, envoy.ShouldRateLimit).WithPlainNames().ReplaysCommands()
 	envoyCheck.Repair = envoyrls.Repair
 

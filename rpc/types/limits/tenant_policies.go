@@ -23,7 +23,8 @@ type policyRequest[Q any] interface {
 }
 
 // onPolicy wraps o so that the client needs o's role on every name in the request: the policy, the assigned clients and the
-// policy's new name. If the policy is given by id, the handler must authorize it itself, with get or authorizePolicy.
+// policy's new name. If the policy is given by id, the handler must authorize it itself, with get or authorizePolicy. The hashes of
+// API keys are left to checkField.
 func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
 	return serve.OnAll(o, func(req *Q) (names []string) {
 		if _, isID := catalog.ParsePolicyID(P(req).GetPolicyId()); !isID {
@@ -32,7 +33,7 @@ func onPolicy[Q any, P policyRequest[Q]](o serve.Op) serve.Op {
 
 		switch req := any(req).(type) {
 		case interface{ GetClientIds() []string }:
-			names = append(names, req.GetClientIds()...)
+			names = append(names, slices.DeleteFunc(slices.Clone(req.GetClientIds()), catalog.IsKeyHash)...)
 		case *pb.UpdatePolicyRequest:
 			names = append(names, req.GetName())
 		}
@@ -45,7 +46,9 @@ func applyNames(req *pb.ApplyPoliciesRequest) (names []string) {
 	for _, p := range req.Policies {
 		names = append(names, p.GetName())
 		for _, c := range p.GetClients() {
-			names = append(names, c.GetClientId())
+			if !catalog.IsKeyHash(c.GetClientId()) {
+				names = append(names, c.GetClientId())
+			}
 		}
 	}
 	return names
@@ -67,7 +70,8 @@ func (s *policies) authorizePolicy(ctx context.Context, role access.Role, idOrNa
 	return p.Name, s.authorizePolicyAndClients(granted, &p)
 }
 
-// authorizePolicyAndClients returns a permission error unless granted covers the policy and all clients assigned to it.
+// authorizePolicyAndClients returns a permission error unless granted covers the policy and all clients assigned to it. The
+// hash of an API key does not show whose key it is, so it belongs to whoever the policy belongs to.
 func (s *policies) authorizePolicyAndClients(granted tenant.Names, p *catalog.Policy) error {
 	if err := granted.Allow(p.Name); err != nil || granted.All() {
 		return err
@@ -82,7 +86,12 @@ func (s *policies) authorizePolicyAndClients(granted tenant.Names, p *catalog.Po
 			return err
 		}
 
-		if after = next[0]; !granted.Has(after) {
+		after = next[0]
+		if catalog.IsKeyHash(after) {
+			after = catalog.AfterKeyHashes
+			continue
+		}
+		if !granted.Has(after) {
 			return fmt.Errorf("policy %q is assigned to clients of others: %w", p.Name, granted.Allow("*"))
 		}
 
@@ -123,5 +132,7 @@ func isHistoryHidden(granted tenant.Names, a *catalog.AuditEntry) bool {
 	if a.Policy != nil {
 		return !granted.Has(a.Policy.Name)
 	}
-	return !granted.Has(a.Detail) // Detail mentions one client, at its start, so prefix grants match it
+
+	// Detail mentions one client, at its start, so prefix grants match it.
+	return !granted.Has(a.Detail) && !strings.HasPrefix(a.Detail, catalog.KeyHashPrefix)
 }

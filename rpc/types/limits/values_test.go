@@ -5,6 +5,8 @@ import (
 	"net/http"
 	"strings"
 	"testing"
+	"testing/synctest"
+	"time"
 
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -87,6 +89,66 @@ func TestAssignmentsMatchValueOfPolicyScope(t *testing.T) {
 		s.wantAllowed(2, fmt.Sprintf(`%q:"good"`, scope))
 		s.wantAllowed(1, fmt.Sprintf(`%q:"both","client_id":"both"`, scope))
 	}
+}
+
+func TestAssignmentMatchesOnlyItsField(t *testing.T) {
+	for _, scope := range []string{"api_key", "region", "resource"} {
+		s := newRESTClient(t)
+		s.createPolicy("p", scope, "")
+		s.assign("p", "*", "")
+		s.assign("p", "value", unlimitedField)
+		s.assign("p", "ann", unlimitedField+`,"field":"client"`)
+
+		s.wantAllowed(2, fmt.Sprintf(`%q:"value"`, scope))
+		s.wantAllowed(1, fmt.Sprintf(`%q:"a","client_id":"value"`, scope))
+		s.wantAllowed(2, fmt.Sprintf(`%q:"b","client_id":"ann"`, scope))
+		s.wantAllowed(1, fmt.Sprintf(`%q:"ann"`, scope))
+
+		s.must("PATCH", "policies/p", `{"scope":"client"}`)
+		s.wantAllowed(1, `"client_id":"value"`)
+		s.wantAllowed(2, `"client_id":"ann"`)
+	}
+}
+
+func TestFieldOfAssignmentMustBeInScope(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("p", "region+resource", "")
+	s.assign("p", "*", "")
+	if warnings := s.assign("p", "eu", unlimitedField); !strings.Contains(warnings, "only with region") {
+		t.Errorf("got the warnings %s", warnings)
+	}
+	s.wantAllowed(1, `"region":"us","resource":"eu"`)
+
+	if status, resp := s.REST("PUT", "/api/v1/policies/p/clients", `{"client_ids":["k"],"field":"api_key"}`); status != http.StatusBadRequest {
+		t.Errorf("got %d %v, want 400", status, resp)
+	}
+}
+
+func TestBlockOfEveryoneAppliesToChecksThatNameOtherPolicies(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("api", "client", "")
+	s.createPolicy("stop", "client", `,"resource":"/a","priority":100`)
+	s.assign("stop", "*", blockedField)
+	s.wantAllowed(0, `"client_id":"ann","resource":"/a","policies":["api"]`)
+	s.wantAllowed(1, `"client_id":"ann","resource":"/b","policies":["api"]`)
+
+	s.assign("stop", "bob", unlimitedField)
+	s.wantAllowed(1, `"client_id":"bob","resource":"/a","policies":["api"]`)
+}
+
+func TestSlidingWindowIsExactAtLowRates(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newRESTClient(t)
+		s.must("POST", "policies", `{"name":"p","algorithm":"sliding_window","rate_limit":100,"time_window":10}`)
+		s.assign("p", "ann", `,"override_rate_limit":1`)
+
+		time.Sleep(9 * time.Second)
+		s.wantAllowed(1, `"client_id":"ann"`)
+		time.Sleep(9 * time.Second)
+		s.wantAllowed(0, `"client_id":"ann"`)
+		time.Sleep(time.Second)
+		s.wantAllowed(1, `"client_id":"ann"`)
+	})
 }
 
 func TestAssignmentsFollowScopeChange(t *testing.T) {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/zeebo/xxh3"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 )
@@ -32,6 +33,8 @@ type rule struct {
 	specificity int
 	// everyone is the assignment to every client, or nil.
 	everyone *catalog.Assignment
+	// hasExactWindow is set if the policy is a sliding window, and the cluster has exactWindowsLevel.
+	hasExactWindow bool
 }
 
 // specificity orders resources: a policy for all resources is the least specific, then prefixes by length, then exact
@@ -64,10 +67,12 @@ type index struct {
 	prefixes map[string][]everyoneRule
 	lengths  []int // distinct lengths of the keys in prefixes
 	all      []everyoneRule
+	// blocksEveryone is set if one of these assignments is a block.
+	blocksEveryone bool
 }
 
 // compile builds the index of policies. everyone lists the assignments to every client.
-func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
+func compile(policies []catalog.Policy, everyone []catalog.Assignment, hasExactWindows bool) *index {
 	idx := &index{
 		byNumber: make(map[uint32]*rule, len(policies)), byName: make(map[string]*rule, len(policies)),
 		exact: make(map[string][]everyoneRule), prefixes: make(map[string][]everyoneRule),
@@ -84,6 +89,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 		}
 
 		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specificity: specificity(p.Resource)}
+		r.hasExactWindow = hasExactWindows && params.Algorithm == limits.SlidingWindow
 		if r.class = scope; p.Shadow {
 			r.class |= 1 << len(dimNames)
 		}
@@ -101,6 +107,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment) *index {
 		}
 
 		r.everyone = &a
+		idx.blocksEveryone = idx.blocksEveryone || a.Blocked
 		e := everyoneRule{rule: r, assignment: a, priority: a.EffectivePriority(r.policy)}
 
 		switch {
@@ -203,6 +210,24 @@ func (r *rule) paramsUnder(a *catalog.Assignment) limits.Params {
 	return p
 }
 
+// MaxExactRate is the highest rate at which a sliding window is counted with a sliding log. The window's estimate can be wrong by a
+// token in either direction, which matters at low rates, and a log of so few entries is small.
+const MaxExactRate = 10
+
+// exactWindowsLevel is the feature level from which MaxExactRate applies. All nodes must agree on a counter's algorithm.
+const exactWindowsLevel = fsm.MessagesLevel
+
+// isExact reports whether a sliding window with the given rate, which comes from assignment a or from the policy, uses a sliding log.
+func (r *rule) isExact(rate uint32, a *catalog.Assignment) bool {
+	// Clients with different rates can share a counter. Its algorithm must not alternate, because each change caps the usage at the
+	// new rate.
+	isShared := r.scope&dimClient == 0 && a != nil && a.Field == FieldClient
+	if isShared && rate <= limits.MaxListLength {
+		rate = r.paramsUnder(r.everyone).Rate
+	}
+	return rate <= MaxExactRate
+}
+
 // match returns the rule's limit for req, with the overrides of assignment a, which may be nil. subject is the result of req.subject.
 //
 // The first field of the scope determines the shard of the counter. So all counters of a client are in one shard, and a counter's
@@ -211,6 +236,10 @@ func (r *rule) match(req *Request, w *workspace, subject int, a *catalog.Assignm
 	m := Match{Policy: r.policy, Blocked: a != nil && a.Blocked, Limit: limits.Limit{
 		Policy: r.policy.Number, Shadow: r.policy.Shadow, Params: r.paramsUnder(a), Key: r.key(req, w),
 	}}
+	if r.hasExactWindow && r.isExact(m.Limit.Rate, a) {
+		m.Limit.Algorithm = limits.SlidingLog
+	}
+
 	m.Own = a != nil && a.Client != catalog.Everyone
 	if r.scope&dimClient != 0 && r.scope != dimClient {
 		m.Limit.Owner = Owner(req.Client)

@@ -2,8 +2,8 @@
 //
 // Every check goes through Resolver.Resolve, so it must be fast. Policies and their assignments to "*" are compiled into
 // an immutable index (index.go), which is swapped atomically when they change. Assignments to individual clients can
-// number in the millions, so they are read on demand and kept in a bounded cache. values.go handles assignments to other
-// values, such as networks; counter.go derives the keys of counters; zone.go computes calendar windows in time zones.
+// number in the millions, so they are read on demand and kept in a bounded cache. values.go and field.go handle assignments
+// to other values, such as networks; counter.go derives the keys of counters; zone.go computes calendar windows in time zones.
 //
 // The package starts no goroutines. The catalog's watcher calls refresh, which holds Resolver.refreshMu throughout and
 // takes Resolver.mu inside it to invalidate the cache. Requests never take refreshMu.
@@ -54,9 +54,13 @@ type Resolver struct {
 
 	// hasAssignments is true if any individual client has an assignment. If none has, Resolve skips the lookup.
 	hasAssignments atomic.Bool
-	// valueFields is the set of request fields, other than the client, that assignments can match; see values.go.
-	valueFields atomic.Int32
-	networks    networks
+	// lookups is never nil. It and networks find the assignments to fields other than the client; see values.go.
+	lookups  atomic.Pointer[lookups]
+	networks networks
+	// hasHashOfUnknownField is true if catalog.AnyHashOfUnknownField may be. Only refresh uses it.
+	hasHashOfUnknownField bool
+	// hasExactWindows is true once the cluster has exactWindowsLevel. Only refresh uses it.
+	hasExactWindows bool
 	// restoring is true while limits are being restored from a backup. Resolve then fails, because a missing policy would
 	// otherwise look like no limit.
 	restoring atomic.Bool
@@ -76,6 +80,7 @@ const maxCachedClients = 100_000
 func New(source Source) (*Resolver, error) {
 	r := &Resolver{source: source, clients: make(map[string][]catalog.Assignment), workspaces: sync.Pool{New: newWorkspace}}
 	r.index.Store(&index{})
+	r.lookups.Store(&lookups{})
 	r.networks.names = make(map[netip.Prefix][]string)
 	r.networks.scanned = make(map[uint32]bool)
 
@@ -129,9 +134,17 @@ func (r *Resolver) refresh() error {
 
 	r.hasAssignments.Store(assigned)
 
-	// Invalidate the cached assignments that changed. The index needs rebuilding only if a policy or an assignment to
-	// every client changed.
+	// Invalidate the cached assignments that changed. The index needs rebuilding only if a policy, an assignment to
+	// every client or the feature level changed.
 	rebuild := reloadAll
+	if !r.hasExactWindows {
+		t, found, err := catalog.ReadTopology(reader, nil)
+		if err != nil {
+			return err
+		}
+		r.hasExactWindows = found && t.Level() >= exactWindowsLevel
+		rebuild = rebuild || r.hasExactWindows
+	}
 
 	r.mu.Lock()
 	if reloadAll {
@@ -170,7 +183,7 @@ func (r *Resolver) rebuild(reader kv.Reader) error {
 		return err
 	}
 
-	r.index.Store(compile(policies, everyone))
+	r.index.Store(compile(policies, everyone, r.hasExactWindows))
 	return nil
 }
 
@@ -370,11 +383,13 @@ func (r *Resolver) Resolve(matches []Match, req *Request, now func() fsm.Time) (
 	return matches, nil
 }
 
-// AppendBlocks appends the policies that block the request's client, address or other values, so that a client cannot evade
-// a block by listing other policies in req.Policies. It does nothing if req.Policies is empty, because Resolve then includes the
-// blocks.
+// AppendBlocks appends the policies that would block the request if it listed no policies, so that it cannot evade a block by listing
+// others in req.Policies. It does nothing if req.Policies is empty, because Resolve then includes the blocks.
 func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Time) ([]Match, error) {
-	if len(req.Policies) == 0 || !r.hasAssignments.Load() {
+	if len(req.Policies) == 0 {
+		return matches, nil
+	}
+	if !r.hasAssignments.Load() && !r.index.Load().blocksEveryone {
 		return matches, nil
 	}
 
@@ -382,7 +397,7 @@ func (r *Resolver) AppendBlocks(matches []Match, req Request, now func() fsm.Tim
 	others, err := r.Resolve(nil, &req, now)
 	for _, m := range others {
 		named := slices.ContainsFunc(matches, func(n Match) bool { return n.Policy.Number == m.Policy.Number })
-		if m.Blocked && m.Own && !m.Limit.Shadow && !named {
+		if m.Blocked && !m.Limit.Shadow && !named {
 			matches = append(matches, m)
 		}
 	}

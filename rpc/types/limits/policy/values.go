@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"math/bits"
 	"net/netip"
 	"slices"
 	"strings"
@@ -11,21 +12,8 @@ import (
 	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
-// This file handles assignments to values other than clients. The name in an assignment is usually a client ID, but if the policy
-// does not count by client, the name can also be a value that the policy counts by: an API key, a region or a resource. In a policy
-// that counts by ip, a name that is an address or a network matches the request's IP address, never its client ID.
-
-// CanonicalName returns the canonical name under which a policy stores an address or a network. Other names are unchanged.
-func CanonicalName(p *catalog.Policy, name string) string {
-	switch network, ok := check.ParseNetwork(name); {
-	case !ok || !CountsByIP(p):
-		return name
-	case network.IsSingleIP():
-		return network.Addr().String()
-	default:
-		return network.String()
-	}
-}
+// This file finds the assignments that match a request. Each assignment has a name and the request field that the name is compared
+// with; see field.go.
 
 // CountsByIP reports whether the scope of a policy includes ip.
 func CountsByIP(p *catalog.Policy) bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
@@ -86,8 +74,8 @@ func (n *networks) containing(ip string) (names []string) {
 	n.mu.RLock()
 	defer n.mu.RUnlock()
 
-	for _, bits := range slices.Backward(n.lengths) {
-		if network, err := a.Prefix(bits); err == nil {
+	for _, length := range slices.Backward(n.lengths) {
+		if network, err := a.Prefix(length); err == nil {
 			names = append(names, n.names[network]...)
 		}
 	}
@@ -102,10 +90,19 @@ func (r *rule) valueFields() int {
 	return r.scope
 }
 
+// lookups says under which names the assignments of a request must be looked up, apart from its client ID.
+type lookups struct {
+	plain  int // bit set of the request fields that are looked up by their value
+	hashed int // bit set of the request fields that are looked up by the hash of their value
+}
+
 // refreshValues updates the lookup structures for assignments to values other than clients.
-func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all bool) error {
+func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all bool) (err error) {
 	if all {
 		clear(r.networks.scanned)
+		if r.hasHashOfUnknownField, err = catalog.AnyHashOfUnknownField(reader); err != nil {
+			return err
+		}
 	}
 
 	for _, c := range changes {
@@ -113,9 +110,21 @@ func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all
 			list, err := catalog.AssignmentsOf(reader, c.Client)
 			return len(list) > 0 || err != nil
 		})
+
+		if catalog.IsKeyHash(c.Client) && !r.hasHashOfUnknownField {
+			list, err := catalog.AssignmentsOf(reader, c.Client)
+			if err != nil {
+				return err
+			}
+			r.hasHashOfUnknownField = slices.ContainsFunc(list, func(a catalog.Assignment) bool { return a.Field == "" })
+		}
 	}
 
-	fields := 0
+	var needed lookups
+	if r.hasHashOfUnknownField {
+		needed.hashed = dimClient
+	}
+
 	for _, rule := range r.index.Load().byValue {
 		if rule.scope&dimIP != 0 {
 			if err := r.networks.scan(reader, rule.policy.Number); err != nil {
@@ -123,21 +132,43 @@ func (r *Resolver) refreshValues(reader kv.Reader, changes []catalog.Change, all
 			}
 		}
 
-		if rule.valueFields()&^fields == 0 {
-			continue
-		}
-
-		// At most one name is catalog.Everyone, so two are enough to tell whether there is any other.
-		names, _, err := catalog.ClientsOf(reader, rule.policy.Number, "", 2)
-		if err != nil {
+		if err := needed.add(reader, rule, r.hasHashOfUnknownField); err != nil {
 			return err
-		}
-		if slices.ContainsFunc(names, func(name string) bool { return name != catalog.Everyone }) {
-			fields |= rule.valueFields()
 		}
 	}
 
-	r.valueFields.Store(int32(fields))
+	r.lookups.Store(&needed)
+	return nil
+}
+
+// add adds the lookups that the assignments of a rule need.
+func (l *lookups) add(reader kv.Reader, rule *rule, hasHashOfUnknownField bool) error {
+	fields := rule.valueFields()
+	hashedFields := fields & dimAPIKey
+	if hasHashOfUnknownField {
+		hashedFields = fields &^ dimIP
+	}
+	if fields&^l.plain == 0 && hashedFields&^l.hashed == 0 {
+		return nil
+	}
+
+	// Hashes are adjacent in the order of names, and at most one name is catalog.Everyone. So the first two names before, among and
+	// after the hashes show which kinds there are.
+	for _, after := range [...]string{"", catalog.KeyHashPrefix, catalog.AfterKeyHashes} {
+		names, _, err := catalog.ClientsOf(reader, rule.policy.Number, after, 2)
+		if err != nil {
+			return err
+		}
+
+		for _, name := range names {
+			switch {
+			case catalog.IsKeyHash(name):
+				l.hashed |= hashedFields
+			case name != catalog.Everyone:
+				l.plain |= fields
+			}
+		}
+	}
 	return nil
 }
 
@@ -148,58 +179,98 @@ func (r *Resolver) ownAssignments(idx *index, req *Request, clock *lazyClock) (o
 		return nil, nil
 	}
 
-	if req.Client != "" {
-		if own, err = r.assignments(req.Client); err != nil {
-			return nil, err
-		}
+	needed := r.lookups.Load()
+	if *needed == (lookups{}) {
+		return r.clientAssignments(idx, req.Client)
 	}
 
-	fields := int(r.valueFields.Load())
-	if fields == 0 {
-		return own, nil
-	}
-
-	own = slices.DeleteFunc(slices.Clone(own), func(a catalog.Assignment) bool { return !idx.matchesField(&a, dimClient) })
 	for i, value := range req.values() {
-		if fields&(1<<i) == 0 || value == "" || value == catalog.Everyone {
+		if value == "" || value == catalog.Everyone {
+			continue
+		}
+
+		field := 1 << i
+		if needed.hashed&field != 0 {
+			list, err := r.assignmentsOfHash(value)
+			if err != nil {
+				return nil, err
+			}
+			own = idx.appendMatching(own, list, field, clock)
+		}
+
+		// A hash is no secret, so a request must not get a key's assignments by sending the key's hash.
+		if (needed.plain|dimClient)&field == 0 || catalog.IsKeyHash(value) {
 			continue
 		}
 
 		names := []string{value}
-		if 1<<i == dimIP {
+		if field == dimIP {
 			names = r.networks.containing(value)
 		}
 
-		found, err := r.firstOf(idx, names, 1<<i, clock)
-		if err != nil {
-			return nil, err
+		for _, name := range names {
+			list, err := r.assignments(name)
+			if err != nil {
+				return nil, err
+			}
+			own = idx.appendMatching(own, list, field, clock)
 		}
-		own = append(own, found...)
 	}
 
 	slices.SortStableFunc(own, func(a, b catalog.Assignment) int { return compareBool(b.Blocked, a.Blocked) })
 	return own, nil
 }
 
-// firstOf looks up the assignments of each name in order, as values of the given request field, and returns the first
-// effective assignment for each policy.
-func (r *Resolver) firstOf(idx *index, names []string, field int, clock *lazyClock) (found []catalog.Assignment, _ error) {
-	for _, name := range names {
-		list, err := r.assignments(name)
-		if err != nil {
-			return nil, err
-		}
+// clientAssignments returns the assignments that match a client ID. The caller must not modify the result.
+func (r *Resolver) clientAssignments(idx *index, client string) ([]catalog.Assignment, error) {
+	if client == "" || catalog.IsKeyHash(client) {
+		return nil, nil
+	}
 
-		for i := range list {
-			if a := &list[i]; idx.matchesField(a, field) && effective(a, clock) && idx.byNumber[a.Policy].ownAssignment(found, clock) == nil {
-				found = append(found, *a)
-			}
+	// Assignments to other fields remain if their policy's scope has changed.
+	list, err := r.assignments(client)
+	for i := range list {
+		if list[i].Field != "" && list[i].Field != FieldClient {
+			return slices.DeleteFunc(slices.Clone(list), func(a catalog.Assignment) bool { return !idx.matchesField(&a, dimClient) }), nil
 		}
 	}
-	return found, nil
+	return list, err
 }
 
-// matchesField reports whether the name in assignment a may be matched against the given request field.
+// assignmentsOfHash returns the assignments of the hash of value. It does not allocate if they are cached.
+func (r *Resolver) assignmentsOfHash(value string) ([]catalog.Assignment, error) {
+	var buf [catalog.KeyHashBytes]byte
+	name := catalog.AppendKeyHash(buf[:0], value)
+
+	r.mu.RLock()
+	list, ok := r.clients[string(name)]
+	r.mu.RUnlock()
+
+	if ok {
+		return list, nil
+	}
+	return r.assignments(string(name))
+}
+
+// appendMatching appends to own the assignments in list that are effective and may be compared with the given request field. It skips
+// an assignment if own has one for the same policy and field, which is more specific.
+func (idx *index) appendMatching(own, list []catalog.Assignment, field int, clock *lazyClock) []catalog.Assignment {
+	name := dimNames[bits.TrailingZeros(uint(field))]
+	for i := range list {
+		a := &list[i]
+		if !idx.matchesField(a, field) || !effective(a, clock) {
+			continue
+		}
+
+		if !slices.ContainsFunc(own, func(b catalog.Assignment) bool { return b.Policy == a.Policy && b.Field == name }) {
+			own = append(own, *a)
+			own[len(own)-1].Field = name
+		}
+	}
+	return own
+}
+
+// matchesField reports whether the name in assignment a may be compared with the given request field.
 func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
 	rule := idx.byNumber[a.Policy]
 	if rule == nil {
@@ -210,6 +281,10 @@ func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
 		if _, isNetwork := check.ParseNetwork(a.Client); isNetwork {
 			return field == dimIP
 		}
+	}
+
+	if a.Field != "" && a.Field != dimNames[bits.TrailingZeros(uint(field))] {
+		return false
 	}
 	return field == dimClient || rule.valueFields()&field != 0
 }

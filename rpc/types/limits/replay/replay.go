@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/internal/accesslog"
+	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 )
 
 // Request is a request from the log.
@@ -72,6 +73,10 @@ func (l Limit) params(prefix string) (limits.Params, error) {
 		return p, fmt.Errorf("%sburst is only for token_bucket and leaky_bucket, not for %s", prefix, p.Algorithm)
 	case p.Burst == 0:
 		p.Burst = p.Algorithm.DefaultBurst(p.Rate)
+	}
+
+	if p.Algorithm == limits.SlidingWindow && p.Rate <= policy.MaxExactRate {
+		p.Algorithm = limits.SlidingLog
 	}
 	return p, p.Validate()
 }

@@ -194,15 +194,16 @@ func newPolicyDelete(c *cli.CLI) *cobra.Command {
 func newPolicyAssign(c *cli.CLI) *cobra.Command {
 	var rate, burst uint32
 	var priority int32
-	var from, to string
+	var field, from, to string
 	var block, unlimited bool
 	cmd := &cobra.Command{
 		Use: "assign POLICY CLIENT...", Short: `Assign clients to a policy; "*" stands for all clients`,
 		Example: `  holdfast policy assign api '*'
   holdfast policy assign api alice bob --rate 500 --burst 50
-  holdfast policy assign api mallory --block`, Args: cobra.MinimumNArgs(2),
+  holdfast policy assign api mallory --block
+  holdfast policy assign per-key alice --field client --rate 500`, Args: cobra.MinimumNArgs(2),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			req := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Blocked: block, Unlimited: unlimited}
+			req := &pb.AssignClientsRequest{PolicyId: args[0], ClientIds: args[1:], Field: field, Blocked: block, Unlimited: unlimited}
 			req.OverrideRateLimit = cli.IfSet(cmd, "rate", rate)
 			req.OverrideBurstCapacity = cli.IfSet(cmd, "burst", burst)
 			req.Priority = cli.IfSet(cmd, "priority", priority)
@@ -222,6 +223,7 @@ func newPolicyAssign(c *cli.CLI) *cobra.Command {
 		},
 	}
 
+	cmd.Flags().StringVar(&field, "field", "", "what the names are: client, api_key, region or resource (default: what the policy counts by)")
 	cmd.Flags().Uint32Var(&rate, "rate", 0, "rate for these clients (default: the policy's)")
 	cmd.Flags().Uint32Var(&burst, "burst", 0, "burst for these clients (default: the policy's)")
 	cmd.Flags().BoolVar(&block, "block", false, "deny every request of these clients to which the policy applies")
@@ -271,7 +273,7 @@ func newPolicyClients(c *cli.CLI) *cobra.Command {
 }
 
 func clientsTable(resp *pb.ListClientsResponse) *cli.Table {
-	t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to"}}
+	t := &cli.Table{Header: []string{"client", "rate", "burst", "priority", "from", "to", "field"}}
 	for _, a := range resp.Clients {
 		rate := optionalText(a.OverrideRateLimit)
 		switch {
@@ -280,7 +282,7 @@ func clientsTable(resp *pb.ListClientsResponse) *cli.Table {
 		case a.Unlimited:
 			rate = "unlimited"
 		}
-		t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.FormatTime(a.EffectiveFrom), cli.FormatTime(a.EffectiveTo))
+		t.Add(a.ClientId, rate, optionalText(a.OverrideBurstCapacity), optionalText(a.Priority), cli.FormatTime(a.EffectiveFrom), cli.FormatTime(a.EffectiveTo), a.Field)
 	}
 
 	t.AddNextPageHint(resp.NextPageToken)

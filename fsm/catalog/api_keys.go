@@ -1,0 +1,286 @@
+package catalog
+
+import (
+	"crypto/sha256"
+	"encoding/binary"
+	"encoding/hex"
+	"slices"
+	"strings"
+
+	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/storage/kv"
+)
+
+// The API keys that rate-limit policies are assigned to are secrets, so the catalog stores their hashes. Below FieldsLevel, keys were
+// stored in plain text, and could not be told from other names. OpHashAPIKeys therefore hashes every name of unknown field in a policy
+// that counts by API key. Such an assignment still matches the same checks.
+
+// FieldsLevel is the feature level from which an assignment has a Field, and API keys are stored as hashes.
+const FieldsLevel = fsm.MessagesLevel
+
+const (
+	// KeyHashPrefix begins the stored name of an API key. It differs from the usual "sha256:", with which applications may begin the
+	// values that they send in place of their keys.
+	KeyHashPrefix = "key-sha256:"
+	// KeyHashBytes is the length of the stored name of an API key.
+	KeyHashBytes = len(KeyHashPrefix) + 2*sha256.Size
+	// AfterKeyHashes sorts after the stored names of all API keys.
+	AfterKeyHashes = KeyHashPrefix + "g"
+)
+
+// AppendKeyHash appends the name under which an API key is stored: KeyHashPrefix and the key's SHA-256 hash in hex.
+func AppendKeyHash(dst []byte, key string) []byte {
+	var buf [128]byte // avoids an allocation for keys of usual length
+	sum := sha256.Sum256(append(buf[:0], key...))
+	return hex.AppendEncode(append(dst, KeyHashPrefix...), sum[:])
+}
+
+// KeyHash returns the name under which an API key is stored.
+func KeyHash(key string) string { return string(AppendKeyHash(nil, key)) }
+
+// IsKeyHash reports whether name has the form of a result of KeyHash.
+func IsKeyHash(name string) bool {
+	digits, ok := strings.CutPrefix(name, KeyHashPrefix)
+	return ok && len(name) == KeyHashBytes && strings.Trim(digits, "0123456789abcdef") == ""
+}
+
+// AcceptsAPIKeys reports whether the names in the policy's assignments can be API keys.
+func (p *Policy) AcceptsAPIKeys() bool {
+	return strings.HasPrefix(p.Scope, "api_key") // a scope that includes the client begins with it
+}
+
+// mayBePlainKey reports whether a name of unknown field, in an assignment to p, may be an API key in plain text.
+func (p *Policy) mayBePlainKey(name string) bool {
+	if !p.AcceptsAPIKeys() || name == Everyone || IsKeyHash(name) {
+		return false
+	}
+
+	// Addresses and networks must stay readable, because they are matched by prefix.
+	address, _, _ := strings.Cut(name, "/")
+	isIPv4 := strings.Count(address, ".") == 3 && strings.Trim(name, "0123456789./") == ""
+	isIPv6 := strings.Count(address, ":") >= 2 && strings.Trim(address, "0123456789abcdefABCDEF:.") == ""
+	isNetwork := strings.Contains(p.Scope, "+ip") && (isIPv4 || isIPv6)
+	return !isNetwork
+}
+
+// maxHashedPerCommand is the maximum number of assignments that one OpHashAPIKeys changes.
+const maxHashedPerCommand = 5000
+
+// plainKeys lists the records of one policy that may contain an API key in plain text.
+type plainKeys struct {
+	assignments []Assignment // at most maxHashedPerCommand
+	history     []numberedEntry
+}
+
+// numberedEntry is an entry of a policy's history, with its position.
+type numberedEntry struct {
+	number uint32
+	AuditEntry
+}
+
+func (k *plainKeys) isEmpty() bool { return len(k.assignments) == 0 && len(k.history) == 0 }
+
+// findPlainKeys searches the assignments and the history of a policy, which may have been deleted.
+func findPlainKeys(r kv.Reader, number uint32) (found plainKeys, _ error) {
+	var history []numberedEntry
+	prefix := numberedKey(prefixHistory, number)
+	err := each(r, prefix, numberedKey(prefixHistory, number+1), func(key []byte, a AuditEntry) bool {
+		history = append(history, numberedEntry{binary.BigEndian.Uint32(key[len(prefix):]), a})
+		return true
+	})
+	if err != nil {
+		return found, err
+	}
+
+	current, _, err := get[Policy](r, numberedKey(prefixPolicy, number))
+	if err != nil {
+		return found, err
+	}
+
+	// An entry is judged by the current scope and by the scope of its time. If the history no longer reaches back to the policy's
+	// creation, the oldest known scope stands in for the earlier ones.
+	then := &current
+	if i := slices.IndexFunc(history, func(e numberedEntry) bool { return e.Policy != nil }); i >= 0 {
+		then = history[i].Policy
+	}
+
+	for _, e := range history {
+		if e.Policy != nil {
+			then = e.Policy
+			continue
+		}
+
+		name, _ := splitSummary(e.Detail)
+		if e.Field == "" && name != noClients && (then.mayBePlainKey(name) || current.mayBePlainKey(name)) {
+			found.history = append(found.history, e)
+		}
+	}
+
+	if current.AcceptsAPIKeys() {
+		found.assignments, err = plainAssignments(r, &current)
+	}
+	return found, err
+}
+
+// plainAssignments returns up to maxHashedPerCommand assignments to p whose name may be an API key in plain text.
+func plainAssignments(r kv.Reader, p *Policy) (list []Assignment, _ error) {
+	prefix := numberedKey(prefixClients, p.Number)
+	var readErr error
+	visit := func(key []byte, _ Empty) bool {
+		var a Assignment
+		a, _, readErr = FindAssignment(r, p.Number, string(key[len(prefix):]))
+		if readErr == nil && a.Field == "" && p.mayBePlainKey(a.Client) {
+			list = append(list, a)
+		}
+		return readErr == nil && len(list) < maxHashedPerCommand
+	}
+
+	// Skip the hashes, of which there can be millions.
+	err := each(r, prefix, clientKey(p.Number, KeyHashPrefix), visit)
+	if err == nil && readErr == nil && len(list) < maxHashedPerCommand {
+		err = each(r, clientKey(p.Number, AfterKeyHashes), numberedKey(prefixClients, p.Number+1), visit)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return list, readErr
+}
+
+// splitSummary splits the result of summary into the first client and the text that follows it.
+func splitSummary(text string) (client, rest string) {
+	if i := strings.LastIndex(text, " and "); i > 0 && strings.HasSuffix(text, " more") {
+		return text[:i], text[i:]
+	}
+	return text, ""
+}
+
+// PoliciesWithPlainKeys returns the numbers of the policies for which OpHashAPIKeys has work to do, and the catalog's revision. It
+// considers only what has changed after the revision since. r is a view of the catalog's keys.
+func PoliciesWithPlainKeys(r kv.Reader, since uint64) (numbers []uint32, revision uint64, _ error) {
+	candidates, revision, err := changedPolicies(r, since)
+	if err != nil {
+		return nil, since, err
+	}
+
+	slices.Sort(candidates)
+	for _, number := range slices.Compact(candidates) {
+		found, err := findPlainKeys(r, number)
+		if err != nil {
+			return nil, since, err
+		}
+		if !found.isEmpty() {
+			numbers = append(numbers, number)
+		}
+	}
+	return numbers, revision, nil
+}
+
+// changedPolicies returns the numbers of the policies that were changed after the revision since, or have got an assignment of unknown
+// field. If the change feed does not reach back that far, it returns all numbers that were ever in use.
+func changedPolicies(r kv.Reader, since uint64) (numbers []uint32, revision uint64, _ error) {
+	changes, revision, err := Changes(r, since)
+	if IsBehind(err) {
+		c, _, err := get[Cluster](r, []byte(keyCluster))
+		for i := range c.Policies {
+			numbers = append(numbers, i+1)
+		}
+		return numbers, revision, err
+	}
+	if err != nil {
+		return nil, since, err
+	}
+
+	for _, c := range changes {
+		if c.Policy != 0 {
+			numbers = append(numbers, c.Policy)
+		}
+		if c.Client == "" || c.Client == Everyone {
+			continue
+		}
+
+		list, err := AssignmentsOf(r, c.Client)
+		if err != nil {
+			return nil, since, err
+		}
+		for _, a := range list {
+			if a.Field == "" {
+				numbers = append(numbers, a.Policy)
+			}
+		}
+	}
+	return numbers, revision, nil
+}
+
+// hashAPIKeys replaces the names that may be API keys with their hashes, in the assignments and the history of the policy whose number
+// is in the request. It returns true if it must be repeated, because more assignments may be left.
+func hashAPIKeys(tx *fsm.Tx, req *Body[uint32]) (more Body[bool], _ error) {
+	found, err := findPlainKeys(tx, req.V)
+	if err != nil || found.isEmpty() {
+		return more, err
+	}
+
+	for _, a := range found.assignments {
+		if err := hashAssignment(tx, a); err != nil {
+			return more, err
+		}
+	}
+
+	for _, e := range found.history {
+		name, rest := splitSummary(e.Detail)
+		e.Detail = KeyHash(name) + rest
+		set(tx, binary.BigEndian.AppendUint32(numberedKey(prefixHistory, req.V), e.number), e.AuditEntry)
+	}
+
+	more.V = len(found.assignments) == maxHashedPerCommand
+	return more, clearChanges(tx)
+}
+
+// hashAssignment moves an assignment to the hash of its name. An assignment that the hash already has is newer, and wins.
+func hashAssignment(tx *fsm.Tx, a Assignment) error {
+	plain := a.Client
+	a.Client = KeyHash(plain)
+	_, superseded, err := FindAssignment(tx, a.Policy, a.Client)
+	if err != nil {
+		return err
+	}
+
+	if superseded {
+		err = addToTotal(tx, List{ClientsOf: a.Policy}, -1)
+	} else {
+		set(tx, assignmentKey(a.Client, a.Policy), a)
+		set(tx, clientKey(a.Policy, a.Client), Empty{})
+	}
+
+	tx.Delete(assignmentKey(plain, a.Policy))
+	tx.Delete(clientKey(a.Policy, plain))
+	return err
+}
+
+// clearChanges deletes the change feed, which contains the names of assignments, and makes its readers reload all records.
+func clearChanges(tx *fsm.Tx) error {
+	c, err := cluster(tx)
+	if err != nil {
+		return err
+	}
+
+	changes, err := under[Change](tx, prefixChange)
+	if err != nil {
+		return err
+	}
+	for _, ch := range changes {
+		tx.Delete(numberedKey(prefixChange, uint32(ch.Revision%MaxChanges)))
+	}
+
+	c.Revision += MaxChanges + 1
+	set(tx, []byte(keyCluster), c)
+	return nil
+}
+
+// AnyHashOfUnknownField reports whether an assignment has a hash as its name and no Field. r is a view of the catalog's keys.
+func AnyHashOfUnknownField(r kv.Reader) (found bool, _ error) {
+	err := each(r, []byte(prefixAssignment+KeyHashPrefix), []byte(prefixAssignment+AfterKeyHashes), func(_ []byte, a Assignment) bool {
+		found = a.Field == ""
+		return !found
+	})
+	return found, err
+}

@@ -1,0 +1,120 @@
+package limits
+
+import (
+	"bytes"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
+)
+
+// wantNotStored verifies that no key or value in the catalog contains text.
+func (s restClient) wantNotStored(text string) {
+	s.t.Helper()
+	view := s.CatalogView()
+	defer view.Close()
+
+	it, err := view.Iter([]byte{0}, []byte{0xff})
+	if err != nil {
+		s.t.Fatal(err)
+	}
+	defer it.Close()
+
+	for it.Next() {
+		if bytes.Contains(it.Key(), []byte(text)) || bytes.Contains(it.Value(), []byte(text)) {
+			s.t.Fatalf("the catalog has %q under the key %q: %s", text, it.Key(), it.Value())
+		}
+	}
+}
+
+// changeAsOlderNode assigns or unassigns names as a node below catalog.FieldsLevel does. Assigned names are unlimited.
+func (s restClient) changeAsOlderNode(op uint8, policy string, names ...string) {
+	s.t.Helper()
+	if _, err := s.Catalog(s.t.Context(), catalog.Call(op, catalog.Assign{Policy: policy, Clients: names, Unlimited: true})); err != nil {
+		s.t.Fatal(err)
+	}
+}
+
+func TestAssignedAPIKeyIsStoredAndShownAsHash(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("p", "api_key", "")
+	s.assign("p", "*", "")
+	s.assign("p", "secret-1", unlimitedField)
+	applied := s.must("POST", "policies:apply", `{"policies":[{"name":"q","scope":"api_key","rate_limit":1,"time_window":1,"clients":[{"client_id":"secret-2"}]}]}`)
+	s.wantNotStored("secret")
+
+	hash := catalog.KeyHash("secret-1")
+	shown := fmt.Sprint(applied, s.must("GET", "policies/p/clients", ""), s.must("GET", "policies/p/history", ""))
+	if strings.Contains(shown, "secret") || !strings.Contains(shown, hash) {
+		t.Errorf("got %s, want only hashes", shown)
+	}
+
+	s.wantAllowed(2, `"api_key":"secret-1"`)
+	s.wantAllowed(1, fmt.Sprintf(`"api_key":%q,"client_id":%[1]q`, hash))
+
+	s.assign("p", hash, blockedField)
+	s.wantAllowed(0, `"api_key":"secret-1"`)
+
+	s.must("POST", "policies/p/clients:unassign", `{"client_ids":["secret-1"]}`)
+	s.wantAllowed(1, `"api_key":"secret-1"`)
+	s.wantNotStored("secret")
+}
+
+func TestAPIKeysOfOlderLevelAreHashedAndKeepTheirEffect(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newRESTClient(t)
+		go (&policies{node: s.Cluster}).hashPlainKeys(t.Context(), serve.CatalogGroup, nil)
+
+		s.createPolicy("p", "api_key+ip", "")
+		s.createPolicy("deleted", "api_key", "")
+		s.createPolicy("clients", "client", "")
+		s.assign("p", "*", "")
+		s.changeAsOlderNode(catalog.OpAssign, "p", "secret-gone", "secret-key", "secret-client", "secret-reassigned", "10.0.0.0/8")
+		s.changeAsOlderNode(catalog.OpUnassign, "p", "secret-gone")
+		s.changeAsOlderNode(catalog.OpAssign, "deleted", "secret-deleted")
+		s.changeAsOlderNode(catalog.OpAssign, "clients", "ann")
+		s.must("DELETE", "policies/deleted", "")
+		s.assign("p", "secret-reassigned", blockedField)
+
+		time.Sleep(3 * hashingInterval)
+		s.wantNotStored("secret")
+		s.wantAllowed(2, `"ip":"192.0.2.1","api_key":"secret-key"`)
+		s.wantAllowed(2, `"ip":"192.0.2.1","api_key":"a","client_id":"secret-client"`)
+		s.wantAllowed(2, `"ip":"10.0.0.1","api_key":"a"`)
+		s.wantAllowed(0, `"ip":"192.0.2.1","api_key":"secret-reassigned"`)
+		s.wantAllowed(1, `"ip":"192.0.2.1","api_key":"secret-gone"`)
+
+		if list := s.must("GET", "policies/p/clients", ""); list["total"] != 5.0 || !strings.Contains(fmt.Sprint(list), "field:any") {
+			t.Errorf("got %v, want 5 assignments, some with the field any", list)
+		}
+		if list := fmt.Sprint(s.must("GET", "policies/clients/clients", "")); !strings.Contains(list, "ann") {
+			t.Errorf("got %s, want ann", list)
+		}
+	})
+}
+
+func TestTenantManagesItsKeysByHash(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("shop/p", "api_key", "")
+	shop := s.As(servetest.Principal(t, "shop", "admin:limits:shop/*"))
+
+	for _, step := range []struct {
+		method, path, name string
+		want               int
+	}{
+		{"PUT", "clients", "shop/key", http.StatusOK},
+		{"PUT", "clients", catalog.KeyHash("shop/key"), http.StatusOK},
+		{"PUT", "clients", catalog.KeyHash("bank/key"), http.StatusForbidden},
+		{"POST", "clients:unassign", catalog.KeyHash("shop/key"), http.StatusOK},
+	} {
+		if status, resp := shop.REST(step.method, "/api/v1/policies/p1/"+step.path, `{"client_ids":["`+step.name+`"]}`); status != step.want {
+			t.Errorf("%+v: got %d %v", step, status, resp)
+		}
+	}
+}
