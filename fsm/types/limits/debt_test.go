@@ -190,3 +190,10 @@ func TestDebtCountsAsUsageUnderHigherLimit(t *testing.T) {
 		}
 	}
 }
+
+func TestDebtIsKeptIfItsCommandChangesTheWindow(t *testing.T) {
+	s := newShard(t)
+	s.reserve(1, 60_000, 1, limit(1, params(FixedWindow, 10, longWindow)))
+	s.record(100, tenPerSecond(FixedWindow))
+	s.wantDeniedFor(tenPerSecond(FixedWindow), 9000, 10_000)
+}

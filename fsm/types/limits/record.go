@@ -43,6 +43,7 @@ func record(tx *fsm.Tx, req *RecordRequest) (*TakeResult, error) {
 	for i := range d.limits {
 		p := &d.limits[i].Params
 		r := d.rows[i]
+		r.saveRules(p) // a new debt must not be taken for one from earlier rules
 
 		switch {
 		case p.Algorithm == Concurrency:

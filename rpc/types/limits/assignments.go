@@ -89,7 +89,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 		if err := checkField(ctx, catalog.View(view), &p, &a, clients); err != nil {
 			return none, err
 		}
-		if err := s.checkCrowding(&p, &a); err != nil {
+		if err := s.checkCrowding(&p, &a, clients); err != nil {
 			return none, err
 		}
 

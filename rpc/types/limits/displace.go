@@ -151,7 +151,7 @@ func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 	search := assignmentSearch{view: catalog.View(view)}
 	for _, a := range search.assignmentOf(p, catalog.Everyone) {
 		changed := &catalog.Assign{Clients: []string{a.Client}, Priority: new(a.EffectivePriority(p)), Unlimited: a.Unlimited, Blocked: a.Blocked}
-		if err := s.checkCrowding(p, changed); err != nil {
+		if err := s.checkCrowding(p, changed, changed.Clients); err != nil {
 			return err
 		}
 	}
@@ -159,17 +159,27 @@ func (s *policies) checkCrowdingOfUpdate(old, p *catalog.Policy) error {
 }
 
 // checkCrowding rejects an assignment after which more than limits.MaxLimits limits would apply to a check. It is best
-// effort, because it cannot try every client and resource; selectEnforced handles the cases that it misses.
-func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign) error {
+// effort, because it cannot try every client and resource; selectEnforced handles the cases that it misses. values has
+// the value that a check sends for each of a.Clients, which for an API key is not the stored name.
+func (s *policies) checkCrowding(p *catalog.Policy, a *catalog.Assign, values []string) error {
 	if a.Unlimited || !p.Active {
 		return nil
 	}
 
 	priority := *cmp.Or(a.Priority, &p.Priority)
 	now := func() fsm.Time { return s.node.Now(serve.CatalogGroup) }
-	for _, client := range a.Clients {
+	for i, client := range a.Clients {
 		// A check that sets every field matches the most limits.
 		probe := policy.Request{Client: client, APIKey: "key", IP: "192.0.2.1", Region: "region", Resource: cmp.Or(p.Resource, "resource")}
+		switch a.Field {
+		case policy.FieldAPIKey:
+			probe.APIKey = values[i]
+		case "region":
+			probe.Region = values[i]
+		case "resource":
+			probe.Resource = cmp.Or(p.Resource, values[i])
+		}
+
 		matches, err := s.resolver.Resolve(nil, &probe, now)
 		if err != nil {
 			return err

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	"github.com/holdfastdb/holdfast/fsm/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
@@ -116,5 +117,19 @@ func TestTenantManagesItsKeysByHash(t *testing.T) {
 		if status, resp := shop.REST(step.method, "/api/v1/policies/p1/"+step.path, `{"client_ids":["`+step.name+`"]}`); status != step.want {
 			t.Errorf("%+v: got %d %v", step, status, resp)
 		}
+	}
+}
+
+func TestKeyCannotBeAssignedToMorePoliciesThanACheckEnforces(t *testing.T) {
+	s := newRESTClient(t)
+	for i := range limits.MaxLimits {
+		s.createPolicy(fmt.Sprint("each-", i), "api_key", "")
+		s.assign(fmt.Sprint("each-", i), "secret", "")
+	}
+
+	s.createPolicy("last", "api_key", "")
+	status, resp := s.REST("PUT", "/api/v1/policies/last/clients", `{"client_ids":["secret"]}`)
+	if status != http.StatusConflict || strings.Contains(fmt.Sprint(resp), "secret") {
+		t.Errorf("got %d %v, want 409 without the key", status, resp)
 	}
 }

@@ -535,6 +535,7 @@ func (l *model) Query(now fsm.Time, op *history.Op) (fsm.Result, bool) {
 		return fsm.Result{}, false // how a query rounds depends on the version of the node
 	}
 
+	// A query has no log entry, and so behaves as at the newest level.
 	cmd := l.newCommand(&models.ExecContext{Now: now, OldRules: l.belowRulesLevel, Level: fsm.Level}, requested)
 	for i, each := range cmd.counters {
 		cmd.counters[i] = each.clone()

@@ -2,12 +2,14 @@ package segment
 
 import (
 	"encoding/json"
+	"net/netip"
 	"testing"
 	"unicode/utf8"
 
 	"github.com/go-json-experiment/json/jsontext"
 
 	"github.com/holdfastdb/holdfast/rpc/serve/visitor"
+	"github.com/holdfastdb/holdfast/rpc/types/activity/event"
 )
 
 func hasName(value any, name string) bool {
@@ -57,4 +59,23 @@ func FuzzParse(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestGuessDoesNotMakeUserABot(t *testing.T) {
+	const monitor = "Mozilla/5.0 (X11; Linux x86_64) AppleWebKit/537.36 (KHTML, like Gecko) Chrome/131.0.0.0 Safari/537.36 AcmeMonitor/2"
+	for _, tt := range []struct {
+		agent, user string
+		want        bool
+	}{
+		{"okhttp/4.12.0", "", false},
+		{monitor, "ann", false},
+		{monitor, "", true},
+		{"Mozilla/5.0 (compatible; Googlebot/2.1; +http://www.google.com/bot.html)", "ann", true},
+	} {
+		e := &event.Event{UserID: tt.user}
+		Enrich(e, new(visitor.Classifier), netip.Addr{}, tt.agent)
+		if e.Bot != tt.want {
+			t.Errorf("%+v: got %t", tt, e.Bot)
+		}
+	}
 }
