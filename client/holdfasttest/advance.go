@@ -19,7 +19,7 @@ import (
 //
 //   - Sessions, counters, links, files, tickets, API keys and rate-limit reservations have expired. Rate limits have refilled.
 //   - Delayed tasks and retries are ready, and leases have timed out. Waiting workers and long polls are woken at once, but Advance does not
-//     wait for their handlers.
+//     wait for their handlers. Unlike in production, an election or a stalled node does not extend leases.
 //   - Schedules have enqueued their tasks. The time in between counts as an outage: of the occurrences that are more than a minute old, a
 //     schedule enqueues only as many as its catch-up setting allows, by default just the latest. Advance in steps to get each one.
 //   - Scheduled notifications and their retries have been sent, unless they expired in between.
@@ -62,9 +62,7 @@ func (c *Cluster) Advance(d time.Duration) {
 		c.t.Fatalf("holdfasttest: Advance(%v): %v", d, err)
 	}
 
-	done := c.clock.Skip((d + time.Millisecond - 1).Truncate(time.Millisecond))
-	defer done()
-
+	c.clock.Skip((d + time.Millisecond - 1).Truncate(time.Millisecond))
 	if err := c.settle(ctx); err != nil {
 		c.t.Fatalf("holdfasttest: Advance(%v): %v", d, err)
 	}

@@ -272,10 +272,9 @@ func TestLeaseTimesOutAlthoughLeaderChangesDuringAdvance(t *testing.T) {
 	a.call("POST /queues/abandoned/lease", `{"lease_seconds": 600}`).want("tasks.#", "1")
 
 	a.StopNode(0)
-	done := a.BeginSkip(10 * time.Minute)
+	a.Skip(10 * time.Minute)
 	a.StartNode(0)
 	a.Advance(0)
-	done()
 
 	a.call("GET /tasks/"+id, "").want("state", "dead")
 }

@@ -146,9 +146,9 @@ func (g *Group) appendEntry(e *fsm.Entry, size int) entryFuture {
 }
 
 // recordsOutages reports whether a TermStart entry carries the feature level, which makes the time since the previous entry count
-// as an outage. Time that a test has just skipped is no outage: leases must time out, even if the leader changes meanwhile.
+// as an outage. A cluster whose time a test controls has no outages: its leases must time out on time, however busy the machine is.
 func (g *Group) recordsOutages() bool {
-	return g.cfg.Level() >= fsm.RulesLevel && !g.cfg.SkipClock.Skipping()
+	return g.cfg.Level() >= fsm.RulesLevel && g.cfg.SkipClock == nil
 }
 
 // Error blocks until the entry has been applied or has failed.

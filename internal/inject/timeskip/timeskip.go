@@ -23,8 +23,7 @@ const MaxOffset = 100 * 365 * 24 * time.Hour
 // Clock is the real time plus an offset. It also tracks the background work that depends on the time, so that a test can wait for the
 // effects of a skip. It is safe for concurrent use.
 type Clock struct {
-	offset   atomic.Int64
-	skipping atomic.Int32 // number of skips whose effects the test still awaits
+	offset atomic.Int64
 
 	mu      sync.Mutex
 	wakers  map[*func()]bool
@@ -61,15 +60,8 @@ func (c *Clock) Offset() time.Duration {
 // Now returns the real time plus the offset.
 func (c *Clock) Now() time.Time { return time.Now().Add(c.Offset()) }
 
-// Skip moves the clock forward by d. It wakes nothing; see Settle. Call done when every Raft group has committed the new time.
-func (c *Clock) Skip(d time.Duration) (done func()) {
-	c.skipping.Add(1)
-	c.offset.Add(int64(d))
-	return func() { c.skipping.Add(-1) }
-}
-
-// Skipping reports whether a Raft group may not have committed the time of the latest skip yet.
-func (c *Clock) Skipping() bool { return c != nil && c.skipping.Load() > 0 }
+// Skip moves the clock forward by d. It wakes nothing; see Settle.
+func (c *Clock) Skip(d time.Duration) { c.offset.Add(int64(d)) }
 
 // OnWake registers a function for Settle to call. It must make its component check the time again, and must either finish the work
 // that is due or call Begin for it. It may still be called shortly after stop.
