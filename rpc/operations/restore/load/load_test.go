@@ -143,7 +143,8 @@ func (c cluster) backup(edit func(key, value []byte) []byte) *backup.Backup {
 	for _, s := range c.InitialTopology.Shards {
 		shard := c.Shards[s.ID]
 		must(t, shard.Machine.Flush())
-		m.Shards = append(m.Shards, backup.Shard{ID: s.ID, First: s.First, Last: s.Last, Index: shard.Machine.Applied().Index})
+		applied := shard.Machine.Applied()
+		m.Shards = append(m.Shards, backup.Shard{ID: s.ID, First: s.First, Last: s.Last, Index: applied.Index, Time: int64(applied.Time)})
 		views = append(views, shard.Store.View())
 	}
 
