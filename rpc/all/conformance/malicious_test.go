@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -23,7 +24,7 @@ type badValue struct {
 	alwaysInvalid bool
 }
 
-const hugeSize = 300_000 // bytes; more than fits into a frame
+const hugeSize = fsm.MaxFrameBytes + 1 // bytes; more than fits into a frame
 
 var (
 	huge     = strings.Repeat("x", hugeSize)
