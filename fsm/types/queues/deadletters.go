@@ -74,10 +74,10 @@ func (q *queue) deadLetterInOrder(t *state.Task, batch *leaseBatch) error {
 }
 
 // deadLetter offers a task to the dead-letter queue. The task becomes dead in its own queue instead if there is none, or if the
-// worker is not an SQS consumer.
+// worker is not an SQS consumer. So does a task with subscribers: they know it by its id, so only a retry in place can repair them.
 func (q *queue) deadLetter(t *state.Task, req *state.LeaseTasks) error {
 	target := q.Settings.Sqs.GetDeadLetterQueue()
-	if target == "" || !req.Sqs {
+	if target == "" || !req.Sqs || t.Subscribers > 0 {
 		q.effort += effortPerTask
 		return q.move(t, state.State_DEAD, change{event: state.Transition_BURIED, by: req.Worker})
 	}

@@ -215,3 +215,23 @@ func TestRowsOfMovedMessagesDoNotChange(t *testing.T) {
 	p.shuffle(1, func() {})
 	fsmtest.GoldenFile(t, "rows-moves.txt", p.shards[0].Dump())
 }
+
+func TestDependencyStaysInItsQueueSoThatRetryRevivesDependents(t *testing.T) {
+	p := newSQSPair(t, "", fsm.Level)
+	q := p.shardOf(p.source)
+	parent := p.send("a", "")
+	child := q.add(&state.NewTask{Dependencies: &state.Dependencies{Parents: []*state.Parent{{Id: parent}}}})
+	p.deliver("q", p.source, true)
+	p.wantReceived(p.source, "a")
+	p.shards.Advance(1000)
+
+	p.wantReceived(p.source)
+	p.deliverAll()
+	p.deliver(p.source, "q", true)
+	q.equal("the dependent task", q.get(child).Task.State, state.State_FAILED)
+	p.wantReceived(p.dead)
+
+	q.applyToTask(OpRetry, parent)
+	p.deliver(p.source, "q", true)
+	q.equal("the dependent task after the retry", q.get(child).Task.State, state.State_WAITING)
+}
