@@ -150,8 +150,28 @@ func (q *queue) endReceive(t *state.Task, c change) error {
 		return q.buryAndCopy(t, c)
 	}
 
-	c.edit = func() { t.RunAt = q.now }
+	priority := q.priorityAfterReceive(t)
+	c.edit = func() {
+		t.RunAt = q.now
+		t.Priority = priority
+	}
 	return q.place(t, c)
+}
+
+// priorityAfterReceive returns the priority of a task that becomes visible again. The back of its own priority is still ahead of all
+// less urgent tasks, and SQS consumers have no last attempt. A task that has used up the attempts of other workers therefore
+// drops to the priority of the least urgent ready task.
+func (q *queue) priorityAfterReceive(t *state.Task) uint32 {
+	if !q.atMessagesLevel() || t.Attempts < cmp.Or(t.MaxAttempts, DefaultMaxAttempts) || q.isExhausted(t, true) {
+		return t.Priority
+	}
+
+	for priority := uint32(numPriorities); priority > max(t.Priority, 1); priority-- {
+		if q.ReadyByPriority[priorityIndex(priority)] > 0 {
+			return priority
+		}
+	}
+	return t.Priority
 }
 
 // receiptOf returns the part of a lease's secret that Task.EarlierReceipts keeps.

@@ -324,6 +324,12 @@ func (m *model) endReceive(t *modelTask) {
 		t.place = m.places
 	}
 
+	for _, other := range m.tasks {
+		if t.attemptsUsed >= 25 && other != t && *other.Priority > *t.Priority && m.state(other) == "ready" {
+			t.Priority = other.Priority
+		}
+	}
+
 	t.cancelIfSuperseded()
 }
 

@@ -99,6 +99,20 @@ func TestFailingMessagesGoToBackAfterThreeReceives(t *testing.T) {
 	}
 }
 
+func TestFailingMessageStopsStarvingLowerPrioritiesAfterMaxAttempts(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.rest("PATCH", "queues/q", `{"max_attempts": 4}`)
+		n.rest("POST", "queues/q/tasks", `{"priority": 1, "payload": 0}`)
+		n.send("q", "a", "")
+
+		got := ""
+		for range 5 {
+			got += jsonPath(n.receiveOne("q", noTimeout), "Body")
+		}
+		n.want("the order of receives", got, "0000a")
+	})
+}
+
 func TestLateCallsWorkInStandardQueue(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.send("q", "a", "")
