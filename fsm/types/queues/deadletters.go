@@ -246,6 +246,21 @@ func (q *queue) finishMove(reply *state.MoveReply) error {
 	return q.place(t, change{event: state.Transition_MOVE_REJECTED, err: reason})
 }
 
+// unlessMoved returns an action that rejects a task whose message has left the queue or is leaving it, unless the command has Force
+// set. A message id names the message's first task, so a client would otherwise believe that it has stopped the message.
+func unlessMoved(act action) action {
+	return func(q *queue, t *state.Task, by string) error {
+		switch {
+		case q.forced:
+		case t.MovedTo != 0:
+			return fsm.Errorf(fsm.Conflict, "cannot change task %d: its message has moved to task %d; use that id", t.Id, t.MovedTo)
+		case t.Moving:
+			return fsm.Errorf(fsm.Conflict, "cannot change task %d: it is moving to another queue; try again", t.Id)
+		}
+		return act(q, t, by)
+	}
+}
+
 // countMove adds the outcome of an offer to its move task, or to the queue's count of dead letters.
 func (q *queue) countMove(reply *state.MoveReply) {
 	q.save()

@@ -235,3 +235,21 @@ func TestDependencyStaysInItsQueueSoThatRetryRevivesDependents(t *testing.T) {
 	p.deliver(p.source, "q", true)
 	q.equal("the dependent task after the retry", q.get(child).Task.State, state.State_WAITING)
 }
+
+func TestTaskOfMovedMessageCannotBeCancelledOrDeleted(t *testing.T) {
+	p := newSQSPair(t, "", fsm.Level)
+	q := p.shardOf(p.source)
+	ref := &state.TaskRef{Id: p.send("a", "")}
+	p.wantReceived(p.source, "a")
+	p.shards.Advance(1000)
+	p.wantReceived(p.source)
+
+	for _, want := range []string{"is moving", "has moved"} {
+		wantError(q, want, OpCancel, ref)
+		wantError(q, want, OpDeleteTask, ref)
+		p.deliverAll()
+	}
+
+	ref.Force = true
+	mustApply[state.Outcome](q, OpDeleteTask, ref)
+}

@@ -92,7 +92,7 @@ func Type() fsm.Type {
 		message.Command(OpFail, "fail", fail).Essential(),
 		message.Command(OpExtend, "extend", extend).Essential(),
 		message.Command(OpRelease, "release", release).Essential(),
-		message.Command(OpCancel, "cancel", onTask((*queue).cancel)).Essential(),
+		message.Command(OpCancel, "cancel", onTask(unlessMoved((*queue).cancel))).Essential(),
 		message.Command(OpRetry, "retry", onTask((*queue).retry)),
 		message.Command(OpDeleteTask, "delete_task", deleteTask).Essential(),
 		message.Command(OpAdvance, "advance", onQueue[*fsm.Tx](advance)).Essential(),

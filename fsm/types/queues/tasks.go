@@ -195,7 +195,7 @@ func deleteTask(tx *fsm.Tx, req *state.TaskRef) (*state.Outcome, error) {
 	if found, err := deleteWindow(tx, req); found || err != nil {
 		return &state.Outcome{Id: req.Id}, err
 	}
-	return onTask((*queue).delete)(tx, req)
+	return onTask(unlessMoved((*queue).delete))(tx, req)
 }
 
 func outcome(t *state.Task, err error) (*state.Outcome, error) {
