@@ -253,3 +253,18 @@ func TestTaskOfMovedMessageCannotBeCancelledOrDeleted(t *testing.T) {
 	ref.Force = true
 	mustApply[state.Outcome](q, OpDeleteTask, ref)
 }
+
+func TestDeletedMessagesGiveWayBehindOtherFinishedTasks(t *testing.T) {
+	p := newSQSPair(t, "", fsm.Level)
+	q := p.shardOf(p.source)
+	mustApply[state.EnqueueResults](q, OpEnqueueBatch, &state.Enqueue{Queue: p.source, Tasks: slices.Repeat([]*state.NewTask{{}}, 40)})
+	mustApply[state.Job](q, OpStartJob, &state.StartJob{Queue: p.source, Action: state.Job_CANCEL})
+	p.configure(p.source, &state.Settings{MaxBytes: new(uint64(41 * taskOverhead))})
+
+	for range 2 {
+		p.send("a", "")
+		bodies, handles := p.receive(p.source)
+		q.equal("messages", bodies, "[a]")
+		mustApply[state.SQSOutcomes](q, OpSQSChange, &state.SQSChanges{Queue: p.source, Changes: []*state.SQSChanges_Change{{Token: handles[0]}}})
+	}
+}

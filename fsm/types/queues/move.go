@@ -320,6 +320,8 @@ func entriesOf(t *state.Task) (e setEntries) {
 		e[1] = setEntry{setDead, t.DeadPosition}
 	case t.State == state.State_FAILED, t.Repairable:
 		e[1] = setEntry{setFailed, uint64(max(t.FinishedAt, t.GraceEndsAt))}
+	case finished(t.State) && t.BodyDropped:
+		e[1] = setEntry{setBodiless, uint64(max(t.FinishedAt, t.GraceEndsAt))}
 	case finished(t.State):
 		e[1] = setEntry{setFinished, uint64(max(t.FinishedAt, t.GraceEndsAt))}
 	}

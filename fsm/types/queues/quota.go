@@ -5,7 +5,6 @@ import (
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
-	"github.com/holdfastdb/holdfast/fsm/ordered"
 	"github.com/holdfastdb/holdfast/fsm/types/queues/outbox"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
@@ -126,28 +125,20 @@ func (q *queue) updateByteCount(t *state.Task) {
 // reclaimBytes deletes the oldest tasks whose body was dropped, as long as the queue is at its byte quota. SQS clients can neither
 // see nor delete these tasks, so they must not keep new messages out.
 func (q *queue) reclaimBytes() error {
-	const maxSkipped = 32 // finished tasks that still have their body
-
 	_, maxBytes, err := q.quota()
 	if err != nil || maxBytes == 0 {
 		return err
 	}
 
-	var from ordered.Key
-	for skipped := 0; q.Bytes >= maxBytes && skipped < maxSkipped && q.effort < maxEffort; {
-		keys, err := q.set(setFinished).From(q.r, from, 1)
-		if len(keys) == 0 {
+	for q.Bytes >= maxBytes && q.effort < maxEffort {
+		oldest, found, err := q.set(setBodiless).First(q.r)
+		if !found {
 			return err
 		}
-		from = ordered.Key{Rank: keys[0].Rank, ID: keys[0].ID + 1}
 
-		t, err := q.task(keys[0].ID)
+		t, err := q.task(oldest.ID)
 		if err != nil {
 			return err
-		}
-		if !t.BodyDropped {
-			skipped++
-			continue
 		}
 
 		q.effort += effortPerTask

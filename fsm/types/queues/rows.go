@@ -55,6 +55,7 @@ const (
 	setRetained setKind = 'm' // unfinished and dead SQS messages that are not running: the start of their retention period
 	setDead     setKind = 'd' // dead tasks: DeadPosition
 	setFailed   setKind = 'f' // failed tasks, and skipped ones that are repairable: when they finished
+	setBodiless setKind = 'b' // finished messages whose body was dropped: when they finished
 	setFinished setKind = 'e' // other finished tasks without a lease: when they finished
 )
 

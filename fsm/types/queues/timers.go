@@ -22,7 +22,7 @@ const (
 // The ordered sets that act as timer queues: the first task of each is the next one due; see dueAt.
 var (
 	timerSets     = [4]setKind{setLeased, setExpiring, setRetained, setDelayed}
-	retentionSets = [3]setKind{setFinished, setDead, setFailed}
+	retentionSets = [4]setKind{setFinished, setBodiless, setDead, setFailed}
 )
 
 // dueAt returns when the timer of the task at set position e fires, or when its retention ends. It returns 0 if neither applies.
@@ -32,7 +32,7 @@ func (q *queue) dueAt(e setEntry) int64 {
 		return int64(e.rank) + q.messageRetention()
 	case slices.Contains(timerSets[:], e.kind):
 		return int64(e.rank)
-	case e.kind == setFinished:
+	case e.kind == setFinished, e.kind == setBodiless:
 		return int64(e.rank) + q.retention()
 	case e.kind == setFailed && keepDead > 0:
 		return int64(e.rank) + keepDead
