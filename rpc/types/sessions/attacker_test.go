@@ -7,8 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
 // pastGrace is longer than the default grace period.
@@ -145,6 +148,25 @@ func TestRepeatedRotationDoesNotExtendAccessToken(t *testing.T) {
 		}
 	})
 }
+
+// A request with the fingerprint of an earlier one gets tokens without presenting any, and fingerprints have easy collisions.
+func TestClientCannotComputeFingerprintOfExchange(t *testing.T) {
+	withSynctestCluster(t, func(t *testing.T, c *testCluster) {
+		m := c.login("ann", rememberMe)
+		elsewhere := &service{node: nodeWithOtherSecret{c.Cluster}}
+
+		for _, req := range []proto.Message{rotation(m), &pb.RefreshSessionRequest{RefreshToken: m.GetRefreshToken()}} {
+			digest := c.sessions.keyedDigest(req, "k")
+			if !proto.Equal(digest, c.sessions.keyedDigest(proto.Clone(req), "k")) || proto.Equal(digest, elsewhere.keyedDigest(req, "k")) {
+				t.Errorf("%T: the digest must depend on the request and the cluster's secret alone", req)
+			}
+		}
+	})
+}
+
+type nodeWithOtherSecret struct{ serve.Node }
+
+func (nodeWithOtherSecret) JoinSecret() string { return "another secret" }
 
 func TestRotationRejectsRefreshTokenOfAnotherSession(t *testing.T) {
 	withSynctestCluster(t, func(t *testing.T, c *testCluster) {

@@ -11,6 +11,7 @@ import (
 	"slices"
 
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/sessions"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -271,6 +272,24 @@ func (s *service) exchange(k sessions.Key, call fsm.Call, t tokens, retryCall fu
 		return resp, nil
 	}
 	return step
+}
+
+// keyedDigest returns the message that stands for a refresh or rotation in its idempotency record. A retry gets new tokens on the
+// strength of that record alone, and the record's fingerprint is a fast hash. Without the cluster's secret in it, an attacker could
+// craft a request for another session that passes for the retry of the attacker's own.
+func (s *service) keyedDigest(req proto.Message, _ string) proto.Message {
+	if !serve.AllHaveLevel(s.node, sessions.ProofLevel) { // the retry may reach a node that runs an older binary
+		return req
+	}
+
+	encoded, err := proto.MarshalOptions{Deterministic: true}.Marshal(req)
+	if err != nil { // the request has text that is not UTF-8, so it is rejected, and no tokens are reissued
+		return req
+	}
+
+	mac := hmac.New(sha256.New, []byte(s.node.JoinSecret()))
+	mac.Write(slices.Concat([]byte("holdfast exchange "), []byte(proto.MessageName(req)), encoded))
+	return wrapperspb.Bytes(mac.Sum(nil))
 }
 
 // familyOf derives the family secret for the refresh tokens that a request issues. A retry derives the same secret. The derivation

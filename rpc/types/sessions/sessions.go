@@ -77,8 +77,10 @@ func open(env serve.Env) (*service, error) {
 func (s *service) ops() []serve.Op {
 	return append([]serve.Op{
 		serve.On(serve.Planned("Create", 1, serve.Write, serve.Traffic, s.planCreate).WithoutStoredResponse(), (*pb.CreateSessionRequest).GetUserId),
-		serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse(),
-		serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse(),
+		serve.Planned("Refresh", 2, serve.Write, serve.Traffic, s.planRefresh).Filtered().WithoutStoredResponse().
+			WithRedactedFingerprint(s.keyedDigest),
+		serve.Planned("Rotate", 3, serve.Write, serve.Traffic, s.planRotate).Filtered().WithoutStoredResponse().
+			WithRedactedFingerprint(s.keyedDigest),
 		serve.Planned("Logout", 4, serve.Write, serve.Traffic, s.planLogout).Filtered(),
 		serve.Planned("Revoke", 5, serve.Write, serve.DataChange, s.planRevoke).Filtered(),
 		serve.Handled("SetAttributes", 6, serve.Write, serve.Traffic, s.SetAttributes).Filtered(),
