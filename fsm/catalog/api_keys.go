@@ -256,6 +256,30 @@ func hashAssignment(tx *fsm.Tx, a Assignment) error {
 	return err
 }
 
+// replacedHashes returns the hashes under which a policy has assignments of unknown field for the names. An assignment of these names
+// to field replaces them, because they would otherwise keep matching every field, and take precedence.
+func replacedHashes(r kv.Reader, policy uint32, field string, names []string) (hashes []string, _ error) {
+	if field == "" {
+		return nil, nil
+	}
+
+	for _, name := range names {
+		if name == Everyone || IsKeyHash(name) {
+			continue
+		}
+
+		hash := KeyHash(name)
+		a, found, err := FindAssignment(r, policy, hash)
+		if err != nil {
+			return nil, err
+		}
+		if found && a.Field == "" && !slices.Contains(names, hash) {
+			hashes = append(hashes, hash)
+		}
+	}
+	return hashes, nil
+}
+
 // clearChanges deletes the change feed, which contains the names of assignments, and makes its readers reload all records.
 func clearChanges(tx *fsm.Tx) error {
 	c, err := cluster(tx)

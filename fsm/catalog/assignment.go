@@ -76,8 +76,17 @@ func assign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 		return Body[uint32]{}, err
 	}
 
-	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(alreadyAssigned)); err != nil {
+	replaced, err := replacedHashes(tx, p.Number, req.V.Field, clients)
+	if err != nil {
 		return Body[uint32]{}, err
+	}
+
+	if err := addToTotal(tx, List{ClientsOf: p.Number}, len(clients)-len(alreadyAssigned)-len(replaced)); err != nil {
+		return Body[uint32]{}, err
+	}
+
+	for _, hash := range replaced {
+		e.removeAssignment(p.Number, hash)
 	}
 
 	for _, client := range clients {
