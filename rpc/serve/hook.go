@@ -62,6 +62,16 @@ type Call struct {
 	// Internal is true for a change that the node initiates itself (see Table.ObserveInternal), as opposed to a step of another
 	// request.
 	Internal bool
+
+	op *operation // nil if the call did not come from the dispatcher
+}
+
+// CurrentNames is like Names, but extracts the names again. It therefore omits a secret that the handler has removed from Request.
+func (c *Call) CurrentNames() []string {
+	if c.op == nil || c.Request == nil {
+		return c.Names
+	}
+	return c.op.namesOf(c.Request)
 }
 
 func (o *operation) info() Info {
@@ -83,7 +93,7 @@ func (o *operation) info() Info {
 
 // describe returns the Call for req, which is a proto.Message, an *http.Request or nil.
 func (o *operation) describe(req any) *Call {
-	c := &Call{Info: o.info(), Names: o.namesOf(req)}
+	c := &Call{Info: o.info(), Names: o.namesOf(req), op: o}
 	c.Request, _ = req.(proto.Message)
 	return c
 }

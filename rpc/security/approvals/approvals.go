@@ -226,7 +226,7 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		return err
 	}
 
-	resp, err := s.Table.CallAs(ctx, author, a.Method, req)
+	resp, err := s.Table.CallAs(change.WithApproval(ctx), author, a.Method, req)
 	if part, ok := resp.(interface{ GetIncomplete() bool }); ok && part.GetIncomplete() {
 		return fsm.Errorf(fsm.Conflict, "only a part of the change was applied in time: request it again for the rest")
 	}

@@ -143,7 +143,7 @@ func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Pl
 // requiredGrants returns the grants that an approver needs for all names in a request and its plan. If they exceed maxGrantsBytes,
 // it returns a single grant for their common prefix.
 func requiredGrants(c *serve.Call, p *change.Plan, displaced []string) (grants []string) {
-	for _, name := range slices.Concat(c.Names, displaced) {
+	for _, name := range slices.Concat(c.CurrentNames(), displaced) {
 		grants = append(grants, grantFor(c.Role, p.Kind, name).String())
 	}
 

@@ -86,6 +86,28 @@ func TestEveryChangeToProtectedTargetNeedsApproval(t *testing.T) {
 	}
 }
 
+func TestApprovalRequestHasNoAPIKey(t *testing.T) {
+	for _, grant := range []string{"admin:limits", "admin:limits:shop*"} {
+		for _, line := range []string{
+			`PUT policies/shop/clients {"client_ids":["shop-secret-2"]}`,
+			`POST policies/shop/clients:unassign {"client_ids":["shop-secret-1"]}`,
+			`POST policies:apply {"policies":[{"name":"shop","scope":"api_key","rate_limit":1,"time_window":1,
+				"clients":[{"client_id":"shop-secret-1"},{"client_id":"shop-secret-2"}]}]}`,
+		} {
+			run(t, func(t *testing.T, w *testCluster) {
+				w.do(`POST policies {"name":"shop","scope":"api_key","rate_limit":1,"time_window":1}`,
+					`PUT policies/shop/clients {"client_ids":["shop-secret-1"]}`, `POST protections {"kind":"policy","pattern":"shop"}`)
+
+				w.expect(w.as("cid", grant), approvalRequired, line)
+				if got := fmt.Sprint(w.do("GET approvals/1")); strings.Contains(got, "secret") {
+					t.Errorf("%s with the grant %s: the request has a key: %s", line, grant, got)
+				}
+				w.expect(w.as("dan", grant), "", approveFirst)
+			})
+		}
+	}
+}
+
 func TestKillSwitchNeedsApprovalOnlyToLift(t *testing.T) {
 	run(t, func(t *testing.T, w *testCluster) {
 		w.protect()

@@ -69,6 +69,17 @@ func WithReview(ctx context.Context, r Review) context.Context {
 	return context.WithValue(ctx, reviewKey{}, r)
 }
 
+type approvalKey struct{}
+
+// WithApproval returns the context in which an approved request is executed.
+func WithApproval(ctx context.Context) context.Context {
+	return context.WithValue(ctx, approvalKey{}, true)
+}
+
+// IsApproved reports whether the request in ctx was stored for approval and has been approved. Such a request was authorized before
+// it was stored.
+func IsApproved(ctx context.Context) bool { return ctx.Value(approvalKey{}) != nil }
+
 // Announce submits a plan for review, and returns an error if it must not be executed. A request that recomputes its plan must call
 // Announce again; the new plan replaces the previous one.
 func Announce(ctx context.Context, plan func() (*Plan, error)) error {

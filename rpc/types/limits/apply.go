@@ -221,7 +221,7 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 			return serve.Invalidf("client %q is listed twice", name)
 		}
 		listed[name] = true
-		c.ClientId = hideKey(ctx, c.ClientId, name)
+		c.ClientId = hideKey(c.ClientId, name)
 
 		want.Actor = a.actor
 		old, found, err := a.assignment(name, p.Number)

@@ -100,7 +100,7 @@ func (s *policies) AssignClients(ctx context.Context, req *pb.AssignClientsReque
 
 		for i, name := range req.ClientIds {
 			if at := slices.Index(clients, name); at >= 0 {
-				req.ClientIds[i] = hideKey(ctx, name, a.Clients[at])
+				req.ClientIds[i] = hideKey(name, a.Clients[at])
 			}
 		}
 
@@ -214,7 +214,7 @@ func (s *policies) UnassignClients(ctx context.Context, req *pb.UnassignClientsR
 
 		for i, name := range req.ClientIds {
 			if hash := catalog.KeyHash(name); slices.Contains(a.Clients, hash) && !slices.Contains(a.Clients, name) {
-				req.ClientIds[i] = hideKey(ctx, name, hash)
+				req.ClientIds[i] = hash
 			}
 		}
 		return catalog.Call(catalog.OpUnassign, a), nil

@@ -3,6 +3,7 @@ package limits
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -11,6 +12,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -49,7 +51,9 @@ func checkField(ctx context.Context, view kv.Reader, p *catalog.Policy, a *catal
 		return serve.Invalidf("field %.64q: policy %s counts by %s, so use %s", a.Field, p.Name, p.Scope, strings.Join(fields, " or "))
 	}
 
+	// A pattern that happens to match a hash says nothing about the key. An approved request had the key itself; see hideKey.
 	granted := namesOf(ctx, access.Admin)
+	mayNameAnyHash := granted.All() || change.IsApproved(ctx)
 	for _, name := range names {
 		if !catalog.IsKeyHash(name) {
 			continue
@@ -57,7 +61,7 @@ func checkField(ctx context.Context, view kv.Reader, p *catalog.Policy, a *catal
 		if a.Field != "" && a.Field != policy.FieldAPIKey {
 			return serve.Invalidf("%s is the hash of an API key, but the field is %s", name, a.Field)
 		}
-		if granted.Has(name) {
+		if mayNameAnyHash {
 			continue
 		}
 
@@ -66,7 +70,7 @@ func checkField(ctx context.Context, view kv.Reader, p *catalog.Policy, a *catal
 			return err
 		}
 		if !found {
-			return granted.Allow(name)
+			return fmt.Errorf("%s is not assigned to policy %s, so give the key itself: %w", name, p.Name, granted.Allow("*"))
 		}
 	}
 	return nil
@@ -104,10 +108,10 @@ func (s *policies) assignedNames(p *catalog.Policy, names []string) (stored []st
 	return stored, nil
 }
 
-// hideKey returns the name to keep in a request that may be stored until it is approved: the stored name, so that no API key is stored
-// with the request. A tenant's request keeps the given name, because it is authorized again when it is executed.
-func hideKey(ctx context.Context, given, stored string) string {
-	if namesOf(ctx, access.Admin).All() {
+// hideKey returns the name to keep in a request that may be stored until it is approved: the hash of an API key, and
+// otherwise the given name.
+func hideKey(given, stored string) string {
+	if catalog.IsKeyHash(stored) {
 		return stored
 	}
 	return given

@@ -100,6 +100,24 @@ func TestAPIKeysOfOlderLevelAreHashedAndKeepTheirEffect(t *testing.T) {
 	})
 }
 
+func TestAssignmentWithFieldReplacesHashedOneOfUnknownField(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("p", "api_key+region", "")
+	s.assign("p", "*", "")
+	s.changeAsOlderNode(catalog.OpAssign, "p", catalog.KeyHash("eu"), catalog.KeyHash("ann"))
+
+	s.must("PUT", "policies/p/clients", `{"client_ids":["eu"],"field":"region","unlimited":true}`)
+	s.wantAllowed(2, `"api_key":"a","region":"eu"`)
+	s.wantAllowed(1, `"api_key":"b","region":"us","client_id":"eu"`)
+
+	s.must("PUT", "policies/p/clients", `{"client_ids":["ann"],"field":"client","blocked":true}`)
+	s.wantAllowed(0, `"api_key":"c","region":"us","client_id":"ann"`)
+
+	if list := s.must("GET", "policies/p/clients", ""); list["total"] != 3.0 {
+		t.Errorf("got %v, want 3 assignments", list)
+	}
+}
+
 func TestTenantManagesItsKeysByHash(t *testing.T) {
 	s := newRESTClient(t)
 	s.createPolicy("shop/p", "api_key", "")
@@ -131,5 +149,16 @@ func TestKeyCannotBeAssignedToMorePoliciesThanACheckEnforces(t *testing.T) {
 	status, resp := s.REST("PUT", "/api/v1/policies/last/clients", `{"client_ids":["secret"]}`)
 	if status != http.StatusConflict || strings.Contains(fmt.Sprint(resp), "secret") {
 		t.Errorf("got %d %v, want 409 without the key", status, resp)
+	}
+}
+
+func TestGrantThatMatchesHashesDoesNotCoverTheirKeys(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("key-p", "client", "")
+	tenant := s.As(servetest.Principal(t, "tenant", "admin:limits:key-*"))
+
+	body := fmt.Sprintf(`{"client_ids":[%q],"field":"any","blocked":true}`, catalog.KeyHash("ann"))
+	if status, resp := tenant.REST("PUT", "/api/v1/policies/key-p/clients", body); status != http.StatusForbidden {
+		t.Errorf("got %d %v, want 403", status, resp)
 	}
 }
