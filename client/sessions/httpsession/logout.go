@@ -55,6 +55,8 @@ func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, opts *sessions.Lo
 	switch {
 	case mayBeActive:
 		return errUnknownToken
+	case len(r.CookiesNamed(g.opts.Cookie)) > maxCookies, len(r.CookiesNamed(g.opts.RefreshCookie)) > maxCookies:
+		return errTooManyCookies // another subdomain can plant cookies that come before the user's own
 	case includesOthers && len(accepted) == 0:
 		return rejection
 	}
@@ -62,8 +64,9 @@ func (g *Guard) Logout(w http.ResponseWriter, r *http.Request, opts *sessions.Lo
 }
 
 var (
-	errNoToken      = fmt.Errorf("%w: the request has no token, so the user's other sessions were not revoked", client.ErrToken)
-	errUnknownToken = fmt.Errorf("%w: the session does not recognize the token, and was not revoked", client.ErrToken)
+	errNoToken        = fmt.Errorf("%w: the request has no token, so the user's other sessions were not revoked", client.ErrToken)
+	errTooManyCookies = fmt.Errorf("%w: the request has too many cookies of one name, so a session may not have been revoked", client.ErrToken)
+	errUnknownToken   = fmt.Errorf("%w: the session does not recognize the token, and was not revoked", client.ErrToken)
 )
 
 // sessionGetter is the optional part of [Sessions].

@@ -61,6 +61,7 @@ func TestLogoutSucceedsOnlyIfSessionsHaveEnded(t *testing.T) {
 		"unknown token and its refresh token": {"session=" + unknown + "; session_refresh=" + tokenOf(sessiontoken.Refresh, 1), false, active, nil},
 		"unknown token and another session":   {"session=" + unknown + "; session=" + tokenOf(sessiontoken.Access, 2), false, active, client.ErrToken},
 		"malformed token":                     {"session=junk", false, nil, nil},
+		"token behind planted cookies":        {"session=junk; session=junk; session=junk; session=good", false, nil, client.ErrToken},
 		"everywhere, without a token":         {"", true, nil, client.ErrToken},
 		"everywhere, deleted session":         {"session=" + unknown, true, nil, client.ErrToken},
 		"everywhere, revoked session":         {"session=revoked", true, nil, client.ErrConflict},
