@@ -348,10 +348,8 @@ func (s *Server) withAdmission(next http.Handler) http.Handler {
 // hasValidKey reports whether a request carries a valid API key or JWT that has grants. Such a request is exempt from the
 // per-address limits, so that unauthenticated clients at the same address cannot lock it out.
 func (s *Server) hasValidKey(r *http.Request) bool {
-	// A signature covers the body, so it cannot be verified yet. That is safe because a signed port serves nothing until it
-	// has verified the signature.
-	if r.Context().Value(signedPortKey{}) != nil {
-		return r.Header.Get("Authorization") != ""
+	if port, ok := r.Context().Value(signedPortKey{}).(*serve.SignedPort); ok {
+		return s.hasKnownAccessKey(port, r)
 	}
 
 	token, _ := tokenOf(r.Header["Authorization"], r.Header["X-Api-Key"])

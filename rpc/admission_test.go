@@ -2,6 +2,7 @@ package rpc
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"io"
 	"log/slog"
@@ -284,3 +285,58 @@ func (l fromLoopback) Accept() (net.Conn, error) {
 type loopbackConn struct{ net.Conn }
 
 func (loopbackConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 1} }
+
+func TestOnlyKnownAccessKeyExemptsSignedRequestFromRateLimitOfItsAddress(t *testing.T) {
+	const burst = 40
+	port := &serve.SignedPort{
+		Signature: func(r *http.Request, body func() ([]byte, error)) (*access.Signature, error) {
+			return &access.Signature{AccessKeyID: r.Header.Get("Authorization"), Verify: func(string) error {
+				_, err := body()
+				return err
+			}}, nil
+		},
+		Reject: func(w http.ResponseWriter, err error) { w.Header().Set("Reason", serve.KindOf(err).Reason) },
+	}
+
+	synctest.Test(t, func(t *testing.T) {
+		proxies := []netip.Prefix{netip.MustParsePrefix("127.0.0.0/8")}
+		s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Web: serve.Web{TrustedProxies: proxies}})
+		s.open.Store(&services{authenticate: func(_ context.Context, c access.Credential) (*access.Principal, error) {
+			if c.Signature.AccessKeyID != "known" {
+				return nil, serve.Errorf(serve.Unauthenticated, "unknown access key")
+			}
+			return nil, cmp.Or(c.Signature.Verify("secret"), serve.Errorf(serve.PermissionDenied, "the signature was verified"))
+		}})
+
+		p := make(pipeListener)
+		server := &http.Server{Handler: s.SignedHandler(port, true), ConnContext: WithConnection}
+		go func() {
+			_ = server.Serve(LimitListener(preauth.Listen(fromLoopback{p}, 4, preauth.Limits{Rate: burst / 4}, func(string) {}), 4))
+		}()
+		defer server.Close()
+
+		reasonFor := func(accessKey string) string {
+			conn := p.connect(t)
+			defer synctest.Wait()
+			defer conn.Close()
+
+			_, _ = io.WriteString(conn, "POST / HTTP/1.1\r\nHost: localhost\r\nX-Forwarded-For: 192.0.2.1\r\nAuthorization: "+accessKey+"\r\n\r\n")
+			resp, err := http.ReadResponse(bufio.NewReader(conn), nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			_ = resp.Body.Close()
+			return resp.Header.Get("Reason")
+		}
+
+		for range burst {
+			reasonFor("guessed")
+		}
+		if got, want := reasonFor("guessed"), serve.KindOf(errUnauthenticatedLimit).Reason; got != want {
+			t.Errorf("an unknown access key beyond the limit: got %s, want %s", got, want)
+		}
+		if got := reasonFor("known"); got != serve.PermissionDenied.Reason {
+			t.Errorf("a known access key beyond the limit: got %s, want its signature to be verified", got)
+		}
+	})
+}

@@ -3,6 +3,7 @@ package rpc
 import (
 	"bytes"
 	"context"
+	"errors"
 	"io"
 	"net/http"
 	"strings"
@@ -79,6 +80,22 @@ func (s *Server) identifySigned(port *serve.SignedPort, required bool, w http.Re
 		return r, err
 	}
 	return r.WithContext(access.With(r.Context(), p)), s.trust(r.Context(), p)
+}
+
+// errBodyNotRead stops the verification of a signature at the point where it needs the body.
+var errBodyNotRead = errors.New("the body of the request has not been read")
+
+// hasKnownAccessKey reports whether a request has a well-formed, recent signature that names an existing access key. That is all
+// that can be checked before the request is admitted, because the signature covers the body. The ID of an access key is random, so
+// a client cannot guess one.
+func (s *Server) hasKnownAccessKey(port *serve.SignedPort, r *http.Request) bool {
+	signature, err := port.Signature(r, func() ([]byte, error) { return nil, errBodyNotRead })
+	if err != nil || signature == nil {
+		return false
+	}
+
+	_, err = s.Authenticate(r.Context(), access.Credential{Signature: signature, Addr: clientOf(r).Addr()}, true)
+	return errors.Is(err, errBodyNotRead)
 }
 
 // unverifiedAccount returns the account to charge for a body whose signature has not been verified yet: the account of the
