@@ -14,10 +14,11 @@ type Access = access.Role
 
 // The roles; see access.Role.Includes.
 const (
-	Read  = access.Read
-	Send  = access.Send
-	Write = access.Write
-	Admin = access.Admin
+	Read    = access.Read
+	Send    = access.Send
+	Consume = access.Consume
+	Write   = access.Write
+	Admin   = access.Admin
 )
 
 // Scope determines for which resource names a client must have an operation's role. A grant has the form

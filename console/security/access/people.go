@@ -39,7 +39,7 @@ func rolesOf(types serve.Types, grants []string) (table []areaRoles, _ error) {
 
 	for _, area := range types.Areas() {
 		row := areaRoles{Area: area}
-		for _, role := range []access.Role{access.Read, access.Send, access.Write, access.Admin} {
+		for _, role := range []access.Role{access.Read, access.Send, access.Consume, access.Write, access.Admin} {
 			row.Patterns = append(row.Patterns, patterns(types, p, role, area))
 		}
 		table = append(table, row)
@@ -53,7 +53,7 @@ func patterns(types serve.Types, p *access.Principal, role access.Role, area acc
 		g.Role = role
 		g.Area = area
 
-		// Some areas have no names, or no role send.
+		// Some areas have no names, or not all roles.
 		if _, err := types.ParseGrant(g.String()); err == nil && p.Covers(g) && !slices.Contains(list, g.Pattern) {
 			list = append(list, g.Pattern)
 		}

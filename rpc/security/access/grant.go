@@ -15,15 +15,17 @@ type Role uint8
 
 // The roles.
 const (
-	Read Role = iota + 1
-	Send      // adds tasks, samples, events or notifications, but cannot read, consume or change existing ones
+	Read    Role = iota + 1
+	Send         // adds tasks, samples, events or notifications, but cannot read, consume or change existing ones
+	Consume      // reads and leases tasks, and reports on its own leases; only for the area Queues
 	Write
 	Admin
 )
 
-// Includes reports whether r allows everything that other does. Admin includes Write, and Write includes both Read and Send.
+// Includes reports whether r allows everything that other does. Admin includes Write, Write includes Send and Consume, and Consume
+// includes Read.
 func (r Role) Includes(other Role) bool {
-	return r == other || r == Admin || (r == Write && other != Admin)
+	return r == other || r == Admin || (r == Write && other != Admin) || (r == Consume && other == Read)
 }
 
 // String returns the name of the role in grants.
@@ -33,6 +35,8 @@ func (r Role) String() string {
 		return "read"
 	case Send:
 		return "send"
+	case Consume:
+		return "consume"
 	case Write:
 		return "write"
 	case Admin:
@@ -41,14 +45,14 @@ func (r Role) String() string {
 	return "none"
 }
 
-// ParseRole parses "read", "send", "write" or "admin".
+// ParseRole parses "read", "send", "consume", "write" or "admin".
 func ParseRole(name string) (Role, error) {
 	for r := Read; r <= Admin; r++ {
 		if r.String() == name {
 			return r, nil
 		}
 	}
-	return 0, fmt.Errorf("unknown role %q: use read, send, write or admin", name)
+	return 0, fmt.Errorf("unknown role %q: use read, send, consume, write or admin", name)
 }
 
 // Area is a data type, or a part of the cluster's administration.
@@ -93,6 +97,9 @@ func ParseGrant(text string) (Grant, error) {
 	g := Grant{Role: role, Area: Area(parts[1]), Pattern: parts[2]}
 	if g.Area == "" {
 		return Grant{}, errors.New("the area of a grant is empty: use ROLE:AREA, such as read:flags")
+	}
+	if g.Role == Consume && g.Area != Queues {
+		return Grant{}, errors.New("the role consume exists only for the area queues: use consume:queues")
 	}
 	if !g.Area.HasNames() && g.Pattern != "*" {
 		return Grant{}, fmt.Errorf("the area %s has no names: use %s:%s", g.Area, g.Role, g.Area)

@@ -127,7 +127,7 @@ func storePending(ctx context.Context, n serve.Node, c *serve.Call, p *change.Pl
 	a := &pb.Approval{Method: c.Method, Target: target, Principal: caller.Name, Person: caller.Person, Needs: requiredGrants(c, p, displaced), Digest: digest(p)}
 	held := &pb.HeldChange{Request: packed}
 	for _, g := range caller.Grants {
-		if g.Role != access.Send { // it allows no protected change, and nodes below feature level 15 cannot parse it
+		if g.Role != access.Send && g.Role != access.Consume { // they allow no protected change, and older nodes cannot parse them
 			held.Grants = append(held.Grants, g.String())
 		}
 	}

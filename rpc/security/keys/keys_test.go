@@ -344,21 +344,26 @@ func TestCertificateUsesEmbeddedOrRegisteredGrants(t *testing.T) {
 	})
 }
 
-func TestRoleSendIsNotStoredUntilAllNodesCanParseIt(t *testing.T) {
+func TestNewRolesAreNotStoredUntilAllNodesCanParseThem(t *testing.T) {
+	checkRoleNeedsLevel(t, "send:*", 15)
+	checkRoleNeedsLevel(t, "consume:queues", 16)
+}
+
+func checkRoleNeedsLevel(t *testing.T, grant string, level int) {
 	synctest.Test(t, func(t *testing.T) {
 		m := start(t, Options{})
-		m.InitialTopology.Nodes[0].Level = sendLevel - 1
+		m.InitialTopology.Nodes[0].Level = level - 1
 
-		direct := &pb.CreateKeyRequest{Name: "a", Grants: []string{"send"}}
+		direct := &pb.CreateKeyRequest{Name: "a", Grants: []string{grant}}
 		want(t, "a key with the role", errOf(m.CreateKey(m.root(), direct)), serve.Unavailable)
 
 		// A tenant's own grants are stored with each key that it creates.
-		tenant := access.With(t.Context(), servetest.Principal(t, "shop", "read:*:shop/*", "send:*:shop/*"))
+		tenant := access.With(t.Context(), servetest.Principal(t, "shop", "read:*:shop/*", grant+":shop/*"))
 		ofTenant := &pb.CreateKeyRequest{Name: "b", Grants: []string{"read:*:shop/*"}}
 		want(t, "a key of a tenant with the role", errOf(m.CreateKey(tenant, ofTenant)), serve.Unavailable)
 		equal(t, "commands", m.commands.Load(), 0)
 
-		m.InitialTopology.Nodes[0].Level = sendLevel
+		m.InitialTopology.Nodes[0].Level = level
 		want(t, "a key with the role, after the upgrade", errOf(m.CreateKey(m.root(), direct)), ok)
 		want(t, "a key of the tenant, after the upgrade", errOf(m.CreateKey(tenant, ofTenant)), ok)
 	})

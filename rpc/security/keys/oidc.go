@@ -91,7 +91,7 @@ func verifiedClaims(token *jwt.JSONWebToken, key *jose.JSONWebKey) (claims map[s
 }
 
 // rulePattern matches VALUE=GRANT. Both parts may contain "=", as the names of LDAP groups do.
-var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|send|write|admin)(?::.*)?)$`)
+var rulePattern = regexp.MustCompile(`^(.+?)=((?:read|send|consume|write|admin)(?::.*)?)$`)
 
 // grantRule gives grant to tokens whose OIDC.Claim contains value.
 type grantRule struct {

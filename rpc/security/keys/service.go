@@ -31,9 +31,10 @@ const (
 	maxOverlap     = 90 * 24 * time.Hour
 	// quotaLevel is the feature level from which nodes apply quotas.
 	quotaLevel = 5
-	// sendLevel is the feature level from which nodes can parse the role send.
-	sendLevel = 15
 )
+
+// roleLevels has the feature level from which nodes can parse a role, for the roles that not all supported levels know.
+var roleLevels = map[access.Role]int{access.Send: 15, access.Consume: fsm.MessagesLevel}
 
 var keyName = regexp.MustCompile(`^[A-Za-z0-9][A-Za-z0-9._@-]{0,127}$`)
 
@@ -74,9 +75,10 @@ func (s *service) CreateKey(ctx context.Context, req *pb.CreateKeyRequest) (*pb.
 	}
 
 	// An older node stops loading all keys if it cannot parse one. A founder can have the role from a certificate or a token.
-	isSend := func(g access.Grant) bool { return g.Role == access.Send }
-	if slices.ContainsFunc(slices.Concat(grants, founderGrants), isSend) && !serve.AllHaveLevel(s.store.node, sendLevel) {
-		return nil, fmt.Errorf("%w: the role send", fsm.ErrTooNew)
+	for _, g := range slices.Concat(grants, founderGrants) {
+		if level, ok := roleLevels[g.Role]; ok && !serve.AllHaveLevel(s.store.node, level) {
+			return nil, fmt.Errorf("%w: the role %s", fsm.ErrTooNew, g.Role)
+		}
 	}
 
 	var text string

@@ -66,6 +66,43 @@ func allowEnqueue(p *access.Principal, queue string, tasks ...*pb.NewTask) error
 	return tenant.Of(p, role, access.Queues).Allow(queue)
 }
 
+// allowFollowUps returns an error unless p may add the follow-ups of req. A follow-up without a queue goes to the queue of the
+// completed task, which only the shard knows. The result is therefore the patterns of the queues in which p may complete the task,
+// in the form that within returns.
+func allowFollowUps(p *access.Principal, req *pb.CompleteRequest) ([]string, error) {
+	role := access.Consume // what p needs for the task's own queue, in addition to Consume
+	for _, t := range req.FollowUps {
+		switch {
+		case t.GetQueue() != "":
+			if err := allowEnqueue(p, t.Queue, t); err != nil {
+				return nil, err
+			}
+		case t.GetReplace():
+			role = access.Write
+		case role != access.Write:
+			role = access.Send
+		}
+	}
+
+	if role == access.Consume || p.MayAll(role, access.Queues, "") {
+		return within(p, access.Consume), nil
+	}
+
+	// Patterns are names or prefixes, so where two of them overlap, the overlap is the narrower one.
+	var both []string
+	for _, g := range p.Grants {
+		mayConsume := p.Covers(access.Grant{Role: access.Consume, Area: access.Queues, Pattern: g.Pattern})
+		if mayConsume && p.Covers(access.Grant{Role: role, Area: access.Queues, Pattern: g.Pattern}) {
+			both = append(both, g.Pattern)
+		}
+	}
+
+	if len(both) == 0 {
+		return nil, serve.Errorf(serve.PermissionDenied, "%s lacks the role %s for the task's queue, which a follow-up in that queue needs", p.Name, role)
+	}
+	return distinct(both), nil
+}
+
 // hideHolder removes the id of the existing task from a duplicate-key error, unless p may read the queue.
 func hideHolder(p *access.Principal, queue string, err error) error {
 	if serve.HolderOf(err) == "" || p.May(access.Read, access.Queues, queue) {

@@ -24,22 +24,22 @@ import (
 func (e *Engine) taskOps() []serve.Op {
 	// A retry of a batch sends the chunks that have failed, and a retry of a lease omits the tasks that are no longer leased.
 	enqueueBatch := serve.Handled("EnqueueBatch", 0, serve.Send, serve.Traffic, e.enqueueBatch).WithoutStoredResponse()
-	lease := serve.Handled("Lease", 0, serve.Write, serve.Traffic, e.Lease).WithoutStoredResponse()
+	lease := serve.Handled("Lease", 0, serve.Consume, serve.Traffic, e.Lease).WithoutStoredResponse()
 
 	return []serve.Op{
 		onQueue[pb.NewTask](opWithActor[pb.EnqueueResponse](e, "Enqueue", pb.FrameEnqueue, serve.Send, serve.Traffic, e.planEnqueue)),
 		onQueue[pb.EnqueueBatchRequest](serve.InFrames(enqueueBatch, pb.FrameEnqueueBatch, e.planBatch)),
 		serve.OnAll(serve.InFrames(lease, pb.FrameLease, e.planLease), leaseNames),
 		serve.OnAll(serve.Handled("Wait", 0, serve.Read, serve.Traffic, e.Wait), leaseNames),
-		onTask[pb.CompleteRequest](serve.Planned("Complete", pb.FrameComplete, serve.Write, serve.Traffic, e.planComplete)),
-		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Write, serve.Traffic, e.planFail)),
-		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Write, serve.Traffic, planExtend)),
-		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Write, serve.Traffic, e.planRelease)),
+		onTask[pb.CompleteRequest](serve.Planned("Complete", pb.FrameComplete, serve.Consume, serve.Traffic, e.planComplete)),
+		onTask[pb.FailRequest](serve.Planned("Fail", pb.FrameFail, serve.Consume, serve.Traffic, e.planFail)),
+		onTask[pb.ExtendRequest](serve.Planned("Extend", pb.FrameExtend, serve.Consume, serve.Traffic, planExtend)),
+		onTask[pb.ReleaseRequest](serve.Planned("Release", pb.FrameRelease, serve.Consume, serve.Traffic, e.planRelease)),
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Cancel", pb.FrameCancel, serve.Write, serve.DataChange, e.planAction(queues.OpCancel))),
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "Retry", pb.FrameRetry, serve.Write, serve.DataChange, e.planAction(queues.OpRetry))),
 		onTask[pb.TaskRequest](opWithActor[pb.Outcome](e, "DeleteTask", pb.FrameDeleteTask, serve.Write, serve.DataChange, e.planAction(queues.OpDeleteTask))),
 		onTask[pb.UpdateTaskRequest](opWithActor[pb.Outcome](e, "UpdateTask", pb.FrameUpdateTask, serve.Write, serve.DataChange, e.planUpdate)).Since(queues.FairnessLevel),
-		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Write, serve.Traffic, e.planProgress)).Since(queues.FairnessLevel),
+		onTask[pb.ProgressRequest](serve.Planned("ReportProgress", pb.FrameProgress, serve.Consume, serve.Traffic, e.planProgress)).Since(queues.FairnessLevel),
 		onTask[pb.AwaitTaskRequest](serve.Handled("AwaitTask", 0, serve.Read, serve.DataRead, e.awaitTask)).Since(queues.FairnessLevel),
 		onTask[pb.TaskRequest](serve.Planned("GetTask", 0, serve.Read, serve.DataRead, e.planGetTask)), // not allowed in frames: the response could be huge
 	}
@@ -73,13 +73,9 @@ func opWithActor[R, Q any, PR messageOf[R], PQ messageOf[Q]](
 }
 
 func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) (serve.Step, error) {
-	for _, t := range req.FollowUps {
-		if t.GetQueue() == "" { // it goes to the queue of the completed task, for which the shard checks the role write
-			continue
-		}
-		if err := allowEnqueue(w.Principal, t.Queue, t); err != nil {
-			return serve.Step{}, err
-		}
+	allowed, err := allowFollowUps(w.Principal, req)
+	if err != nil {
+		return serve.Step{}, err
 	}
 
 	var c checker
@@ -93,6 +89,7 @@ func (e *Engine) planComplete(req *pb.CompleteRequest, w serve.RequestIdentity) 
 		return serve.Step{}, err
 	}
 
+	command.Token.Within = allowed
 	command.FullQueue = e.usage.fullQueues(command.FollowUps)
 	s, err := e.outcomeStep(command.Token.Id, queues.OpComplete, command)
 	return e.checkParentsFirst(s, w, command, command.FollowUps), err

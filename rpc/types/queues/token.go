@@ -30,7 +30,7 @@ func tokenOf(g *state.Grant, secret []byte) string {
 }
 
 func (c *checker) token(w serve.RequestIdentity, taskID, queue, text string) *state.Token {
-	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Write)}
+	t := &state.Token{Id: c.id("task_id", taskID), Queue: c.name("queue", queue), Within: within(w.Principal, serve.Consume)}
 	switch parsed := ParseToken(text); {
 	case text == "":
 		c.Failf("lease_token is required")

@@ -43,7 +43,7 @@ type reservation struct {
 }
 
 func (c *conn) reserve(ctx context.Context, timeout int64) error {
-	_, watched, err := c.tubes.allowed(ctx, access.Write, c.watched...) // skip forbidden tubes: many clients keep watching "default"
+	_, watched, err := c.tubes.allowed(ctx, access.Consume, c.watched...) // skip forbidden tubes: many clients keep watching "default"
 	if err != nil {
 		return err
 	}

@@ -95,8 +95,10 @@ func (t tubes) write(ctx context.Context, op uint8, req command, resp proto.Mess
 		return t.audited(ctx, pb.Queues_Redrive_FullMethodName, tube, &pb.JobRequest{Queue: tube}, run)
 	}
 
-	if c, ok := req.(*state.BeanstalkChange); ok && c.Fence == 0 { // the job is not reserved by this connection
-		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(c.Id).String()}
+	change, isChange := req.(*state.BeanstalkChange)
+	isReserved := change.GetFence() != 0 // by this connection
+	if isChange && !isReserved {
+		task := &pb.TaskRequest{Queue: tube, TaskId: pb.ID(change.Id).String()}
 		switch op {
 		case machine.OpBeanstalkKickJob:
 			return t.audited(ctx, pb.Tasks_Retry_FullMethodName, tube, task, run)
@@ -106,9 +108,13 @@ func (t tubes) write(ctx context.Context, op uint8, req command, resp proto.Mess
 	}
 
 	role := access.Write
-	if op == machine.OpBeanstalkPut {
+	switch {
+	case op == machine.OpBeanstalkPut:
 		role = access.Send
+	case isReserved && op != machine.OpBeanstalkKickJob:
+		role = access.Consume
 	}
+
 	if _, _, err := t.allowed(ctx, role, tube); err != nil {
 		return err
 	}
@@ -127,7 +133,7 @@ func (t tubes) lease(ctx context.Context, names []string, wait time.Duration) (*
 		return nil, nil
 	}
 
-	ctx, names, err := t.allowed(ctx, access.Write, names...)
+	ctx, names, err := t.allowed(ctx, access.Consume, names...)
 	if err != nil {
 		return nil, err
 	}

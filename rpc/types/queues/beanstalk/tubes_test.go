@@ -52,6 +52,20 @@ func TestSenderCanOnlyPut(t *testing.T) {
 	})
 }
 
+func TestConsumerCanChangeOnlyTheJobsThatItHasReserved(t *testing.T) {
+	withServer(t, func(t *testing.T, fx *fixture) {
+		id := fx.dial().put(0, 0, 60)
+		fx.caller.Store(servetest.Principal(t, "worker", "consume:queues:default"))
+		c := fx.dial()
+		c.do("put 0 0 1 1\r\nx", denied)
+		c.do("delete "+id, denied)
+
+		c.do("reserve", reservedReply(id))
+		c.do("touch "+id, "TOUCHED")
+		c.do("delete "+id, "DELETED")
+	})
+}
+
 func TestTenantSeesOnlyItsTubes(t *testing.T) {
 	withServer(t, func(t *testing.T, fx *fixture) {
 		c := fx.dial()

@@ -91,7 +91,7 @@ func newCreate(c *cli.CLI) *cobra.Command {
 		Long: `create prints the secret of a new API key. The cluster stores only its hash.
 
 A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
-  ROLE      read, send, write or admin; write includes read and send, and admin includes write
+  ROLE      read, send, consume (for queues), write or admin; write includes the first three, and admin includes write
   AREA      ` + serve.JoinWords(append(all.Types.Areas(), "*"), "or") + `
   PATTERN   a name, or a prefix followed by *`,
 		Example: `  holdfast key create shop --grant 'write:queues:shop/*' --grant 'read:flags:shop/prod' > shop.key
@@ -133,7 +133,7 @@ A grant is ROLE, ROLE:AREA or ROLE:AREA:PATTERN.
 		"certificate":     "create no secret, and set the grants of client certificates with the common name NAME",
 	})
 
-	cmd.Flags().StringVar(&role, "role", "", "read, send, write or admin, for each --scope")
+	cmd.Flags().StringVar(&role, "role", "", "read, send, consume, write or admin, for each --scope")
 	cmd.Flags().StringArrayVar(&scopes, "scope", nil, "`AREA:PATTERN` for --role; repeatable (default: everything)")
 	return cmd
 }
