@@ -64,8 +64,8 @@ func TestQueueConfigSurvivesGetAndUpdate(t *testing.T) {
 		Retention:        new(0.0),
 		DeadRetention:    new(6.0),
 	}
-	// The cluster keeps the quota and the SQS settings if a request omits them.
-	fake.RequireAllFields(t, want, "max_tasks", "max_bytes", "default_quota", "sqs", "keep_sqs", "paused")
+	// The cluster keeps the quota, the tags and the SQS settings if a request omits them.
+	fake.RequireAllFields(t, want, "max_tasks", "max_bytes", "default_quota", "sqs", "keep_sqs", "paused", "tags", "remove_tags")
 
 	stored := queueOf(&queuespb.Queue{Queue: "mail", Settings: want})
 	if got := stored.proto(stored.Name); !proto.Equal(got, want) {

@@ -12,7 +12,7 @@ import (
 // QueueConfig has the settings of a queue. In [Service.ConfigureQueue], a nil field keeps its value. In a [Queue], it means that the
 // default applies.
 //
-// Quotas and the settings for SQS clients are administrative, and ConfigureQueue leaves them unchanged; see [queuespb.ConfigureRequest].
+// Quotas, tags and the settings for SQS clients are administrative, and ConfigureQueue leaves them unchanged; see [queuespb.ConfigureRequest].
 type QueueConfig struct {
 	// These are the defaults for new tasks, and for finished tasks that are retried; see [EnqueueOptions].
 	MaxAttempts *int

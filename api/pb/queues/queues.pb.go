@@ -277,7 +277,12 @@ type ConfigureRequest struct {
 	// Applies the sqs field only if the queue has no SQS settings yet.
 	KeepSqs bool `protobuf:"varint,15,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
 	// If set, the request fails with CONFLICT unless Queue.paused has this value. To change it, call Pause or Resume.
-	Paused        *bool `protobuf:"varint,16,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	Paused *bool `protobuf:"varint,16,opt,name=paused,proto3,oneof" json:"paused,omitempty"`
+	// Tags to add or change, as in SQS. Others keep their value. A queue may have 50, each with a key of 1 to 128 characters and a
+	// value of up to 256. Tags have no effect on the queue, and ListQueues omits them.
+	Tags map[string]string `protobuf:"bytes,27,rep,name=tags,proto3" json:"tags,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Keys of tags to remove.
+	RemoveTags    []string `protobuf:"bytes,28,rep,name=remove_tags,json=removeTags,proto3" json:"remove_tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -424,6 +429,20 @@ func (x *ConfigureRequest) GetPaused() bool {
 	return false
 }
 
+func (x *ConfigureRequest) GetTags() map[string]string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *ConfigureRequest) GetRemoveTags() []string {
+	if x != nil {
+		return x.RemoveTags
+	}
+	return nil
+}
+
 // SQSSettings are the attributes of a queue for clients of SQS. They have no effect on other clients.
 type SQSSettings struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -446,8 +465,17 @@ type SQSSettings struct {
 	// An existing queue to which dead letters move. If it is empty, they become dead in their own queue. Set it together with
 	// max_receives.
 	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// SqsManagedSseEnabled. It can be set to true only while all nodes encrypt their data at rest, and does not turn that on or off.
+	Encrypted *bool `protobuf:"varint,20,opt,name=encrypted,proto3,oneof" json:"encrypted,omitempty"`
+	// The remaining fields have no effect. They are stored so that tools such as Terraform read back what they have set.
+	// FifoThroughputLimit perMessageGroupId. Only for queues whose name ends with .fifo.
+	ThroughputPerGroup *bool `protobuf:"varint,21,opt,name=throughput_per_group,json=throughputPerGroup,proto3,oneof" json:"throughput_per_group,omitempty"`
+	// KmsDataKeyReusePeriodSeconds, from a minute to a day.
+	KeyReusePeriod *uint32 `protobuf:"varint,22,opt,name=key_reuse_period,json=keyReusePeriod,proto3,oneof" json:"key_reuse_period,omitempty"`
+	// RedriveAllowPolicy with the permission allowAll.
+	AllowAllRedrives *bool `protobuf:"varint,23,opt,name=allow_all_redrives,json=allowAllRedrives,proto3,oneof" json:"allow_all_redrives,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *SQSSettings) Reset() {
@@ -541,6 +569,34 @@ func (x *SQSSettings) GetDeadLetterQueue() string {
 		return *x.DeadLetterQueue
 	}
 	return ""
+}
+
+func (x *SQSSettings) GetEncrypted() bool {
+	if x != nil && x.Encrypted != nil {
+		return *x.Encrypted
+	}
+	return false
+}
+
+func (x *SQSSettings) GetThroughputPerGroup() bool {
+	if x != nil && x.ThroughputPerGroup != nil {
+		return *x.ThroughputPerGroup
+	}
+	return false
+}
+
+func (x *SQSSettings) GetKeyReusePeriod() uint32 {
+	if x != nil && x.KeyReusePeriod != nil {
+		return *x.KeyReusePeriod
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetAllowAllRedrives() bool {
+	if x != nil && x.AllowAllRedrives != nil {
+		return *x.AllowAllRedrives
+	}
+	return false
 }
 
 type Queue struct {
@@ -1860,7 +1916,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x12DeleteQueueRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x1a\n" +
 	"\x05force\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x05force\"\t\n" +
-	"\aDeleted\"\xe4\a\n" +
+	"\aDeleted\"\x8e\t\n" +
 	"\x10ConfigureRequest\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12,\n" +
 	"\fmax_attempts\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\vmaxAttempts\x88\x01\x01\x125\n" +
@@ -1880,10 +1936,16 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x13max_running_per_key\x18\r \x01(\rB\x04\x88\xc3$\x01H\bR\x10maxRunningPerKey\x88\x01\x01\x121\n" +
 	"\x03sqs\x18\x0e \x01(\v2\x1f.holdfast.queues.v1.SQSSettingsR\x03sqs\x12\x1f\n" +
 	"\bkeep_sqs\x18\x0f \x01(\bB\x04\x88\xc3$\x01R\akeepSqs\x12\x1b\n" +
-	"\x06paused\x18\x10 \x01(\bH\tR\x06paused\x88\x01\x01\x1aC\n" +
+	"\x06paused\x18\x10 \x01(\bH\tR\x06paused\x88\x01\x01\x12H\n" +
+	"\x04tags\x18\x1b \x03(\v2..holdfast.queues.v1.ConfigureRequest.TagsEntryB\x04\x88\xc3$\x01R\x04tags\x12%\n" +
+	"\vremove_tags\x18\x1c \x03(\tB\x04\x88\xc3$\x01R\n" +
+	"removeTags\x1aC\n" +
 	"\x15MaxRunningByTypeEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01B\x0f\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\x1a7\n" +
+	"\tTagsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x0f\n" +
 	"\r_max_attemptsB\n" +
 	"\n" +
 	"\b_timeoutB\x0e\n" +
@@ -1897,7 +1959,7 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\n" +
 	"_max_bytesB\x16\n" +
 	"\x14_max_running_per_keyB\t\n" +
-	"\a_paused\"\xf3\x04\n" +
+	"\a_paused\"\x9a\a\n" +
 	"\vSQSSettings\x128\n" +
 	"\x12visibility_timeout\x18\x01 \x01(\rB\x04\x88\xc3$\x01H\x00R\x11visibilityTimeout\x88\x01\x01\x12\x1f\n" +
 	"\x05delay\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x01R\x05delay\x88\x01\x01\x12'\n" +
@@ -1907,7 +1969,12 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x16deduplicate_by_content\x18\x06 \x01(\bB\x04\x88\xc3$\x01H\x05R\x14deduplicateByContent\x88\x01\x01\x12;\n" +
 	"\x14deduplicate_in_group\x18\a \x01(\bB\x04\x88\xc3$\x01H\x06R\x12deduplicateInGroup\x88\x01\x01\x12,\n" +
 	"\fmax_receives\x18\b \x01(\rB\x04\x88\xc3$\x01H\aR\vmaxReceives\x88\x01\x01\x125\n" +
-	"\x11dead_letter_queue\x18\t \x01(\tB\x04\x88\xc3$\x01H\bR\x0fdeadLetterQueue\x88\x01\x01B\x15\n" +
+	"\x11dead_letter_queue\x18\t \x01(\tB\x04\x88\xc3$\x01H\bR\x0fdeadLetterQueue\x88\x01\x01\x12'\n" +
+	"\tencrypted\x18\x14 \x01(\bB\x04\x88\xc3$\x01H\tR\tencrypted\x88\x01\x01\x12;\n" +
+	"\x14throughput_per_group\x18\x15 \x01(\bB\x04\x88\xc3$\x01H\n" +
+	"R\x12throughputPerGroup\x88\x01\x01\x123\n" +
+	"\x10key_reuse_period\x18\x16 \x01(\rB\x04\x88\xc3$\x01H\vR\x0ekeyReusePeriod\x88\x01\x01\x127\n" +
+	"\x12allow_all_redrives\x18\x17 \x01(\bB\x04\x88\xc3$\x01H\fR\x10allowAllRedrives\x88\x01\x01B\x15\n" +
 	"\x13_visibility_timeoutB\b\n" +
 	"\x06_delayB\f\n" +
 	"\n" +
@@ -1917,7 +1984,12 @@ const file_holdfast_queues_v1_queues_proto_rawDesc = "" +
 	"\x17_deduplicate_by_contentB\x17\n" +
 	"\x15_deduplicate_in_groupB\x0f\n" +
 	"\r_max_receivesB\x14\n" +
-	"\x12_dead_letter_queue\"\xb9\a\n" +
+	"\x12_dead_letter_queueB\f\n" +
+	"\n" +
+	"_encryptedB\x17\n" +
+	"\x15_throughput_per_groupB\x13\n" +
+	"\x11_key_reuse_periodB\x15\n" +
+	"\x13_allow_all_redrives\"\xb9\a\n" +
 	"\x05Queue\x12\x1a\n" +
 	"\x05queue\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\x05queue\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12@\n" +
@@ -2075,7 +2147,7 @@ func file_holdfast_queues_v1_queues_proto_rawDescGZIP() []byte {
 	return file_holdfast_queues_v1_queues_proto_rawDescData
 }
 
-var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_holdfast_queues_v1_queues_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
 var file_holdfast_queues_v1_queues_proto_goTypes = []any{
 	(*Quota)(nil),                  // 0: holdfast.queues.v1.Quota
 	(*GetDefaultQuotaRequest)(nil), // 1: holdfast.queues.v1.GetDefaultQuotaRequest
@@ -2099,69 +2171,71 @@ var file_holdfast_queues_v1_queues_proto_goTypes = []any{
 	(*GetJobRequest)(nil),          // 19: holdfast.queues.v1.GetJobRequest
 	(*Job)(nil),                    // 20: holdfast.queues.v1.Job
 	nil,                            // 21: holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
-	nil,                            // 22: holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	(*Backoff)(nil),                // 23: holdfast.queues.v1.Backoff
-	(*timestamppb.Timestamp)(nil),  // 24: google.protobuf.Timestamp
-	(*Task)(nil),                   // 25: holdfast.queues.v1.Task
+	nil,                            // 22: holdfast.queues.v1.ConfigureRequest.TagsEntry
+	nil,                            // 23: holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	(*Backoff)(nil),                // 24: holdfast.queues.v1.Backoff
+	(*timestamppb.Timestamp)(nil),  // 25: google.protobuf.Timestamp
+	(*Task)(nil),                   // 26: holdfast.queues.v1.Task
 }
 var file_holdfast_queues_v1_queues_proto_depIdxs = []int32{
-	23, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
+	24, // 0: holdfast.queues.v1.ConfigureRequest.backoff:type_name -> holdfast.queues.v1.Backoff
 	21, // 1: holdfast.queues.v1.ConfigureRequest.max_running_by_type:type_name -> holdfast.queues.v1.ConfigureRequest.MaxRunningByTypeEntry
 	6,  // 2: holdfast.queues.v1.ConfigureRequest.sqs:type_name -> holdfast.queues.v1.SQSSettings
-	5,  // 3: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
-	9,  // 4: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
-	22, // 5: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
-	10, // 6: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
-	11, // 7: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
-	11, // 8: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
-	12, // 9: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
-	12, // 10: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
-	8,  // 11: holdfast.queues.v1.Queue.largest_fairness_keys:type_name -> holdfast.queues.v1.FairnessKeyStats
-	9,  // 12: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
-	7,  // 13: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
-	24, // 14: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
-	24, // 15: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
-	25, // 16: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
-	24, // 17: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
-	24, // 18: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
-	24, // 19: holdfast.queues.v1.JobRequest.due_before:type_name -> google.protobuf.Timestamp
-	24, // 20: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
-	24, // 21: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 22: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
-	13, // 23: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
-	5,  // 24: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
-	3,  // 25: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
-	15, // 26: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
-	15, // 27: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
-	16, // 28: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
-	16, // 29: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
-	18, // 30: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
-	18, // 31: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
-	18, // 32: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
-	19, // 33: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
-	19, // 34: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
-	0,  // 35: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
-	1,  // 36: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
-	7,  // 37: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
-	14, // 38: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
-	7,  // 39: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
-	4,  // 40: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
-	7,  // 41: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
-	7,  // 42: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
-	17, // 43: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
-	17, // 44: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
-	20, // 45: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
-	20, // 46: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
-	20, // 47: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
-	20, // 48: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
-	20, // 49: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
-	0,  // 50: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	0,  // 51: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
-	37, // [37:52] is the sub-list for method output_type
-	22, // [22:37] is the sub-list for method input_type
-	22, // [22:22] is the sub-list for extension type_name
-	22, // [22:22] is the sub-list for extension extendee
-	0,  // [0:22] is the sub-list for field type_name
+	22, // 3: holdfast.queues.v1.ConfigureRequest.tags:type_name -> holdfast.queues.v1.ConfigureRequest.TagsEntry
+	5,  // 4: holdfast.queues.v1.Queue.settings:type_name -> holdfast.queues.v1.ConfigureRequest
+	9,  // 5: holdfast.queues.v1.Queue.depth:type_name -> holdfast.queues.v1.Counts
+	23, // 6: holdfast.queues.v1.Queue.ready_by_priority:type_name -> holdfast.queues.v1.Queue.ReadyByPriorityEntry
+	10, // 7: holdfast.queues.v1.Queue.types:type_name -> holdfast.queues.v1.TypeStats
+	11, // 8: holdfast.queues.v1.Queue.totals:type_name -> holdfast.queues.v1.Events
+	11, // 9: holdfast.queues.v1.Queue.rates:type_name -> holdfast.queues.v1.Events
+	12, // 10: holdfast.queues.v1.Queue.wait_seconds:type_name -> holdfast.queues.v1.Latency
+	12, // 11: holdfast.queues.v1.Queue.run_seconds:type_name -> holdfast.queues.v1.Latency
+	8,  // 12: holdfast.queues.v1.Queue.largest_fairness_keys:type_name -> holdfast.queues.v1.FairnessKeyStats
+	9,  // 13: holdfast.queues.v1.TypeStats.depth:type_name -> holdfast.queues.v1.Counts
+	7,  // 14: holdfast.queues.v1.ListQueuesResponse.queues:type_name -> holdfast.queues.v1.Queue
+	25, // 15: holdfast.queues.v1.ListTasksRequest.created_after:type_name -> google.protobuf.Timestamp
+	25, // 16: holdfast.queues.v1.ListTasksRequest.created_before:type_name -> google.protobuf.Timestamp
+	26, // 17: holdfast.queues.v1.ListTasksResponse.tasks:type_name -> holdfast.queues.v1.Task
+	25, // 18: holdfast.queues.v1.JobRequest.created_after:type_name -> google.protobuf.Timestamp
+	25, // 19: holdfast.queues.v1.JobRequest.created_before:type_name -> google.protobuf.Timestamp
+	25, // 20: holdfast.queues.v1.JobRequest.due_before:type_name -> google.protobuf.Timestamp
+	25, // 21: holdfast.queues.v1.Job.started_at:type_name -> google.protobuf.Timestamp
+	25, // 22: holdfast.queues.v1.Job.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 23: holdfast.queues.v1.Queues.GetQueue:input_type -> holdfast.queues.v1.QueueRequest
+	13, // 24: holdfast.queues.v1.Queues.ListQueues:input_type -> holdfast.queues.v1.ListQueuesRequest
+	5,  // 25: holdfast.queues.v1.Queues.Configure:input_type -> holdfast.queues.v1.ConfigureRequest
+	3,  // 26: holdfast.queues.v1.Queues.DeleteQueue:input_type -> holdfast.queues.v1.DeleteQueueRequest
+	15, // 27: holdfast.queues.v1.Queues.Pause:input_type -> holdfast.queues.v1.PauseRequest
+	15, // 28: holdfast.queues.v1.Queues.Resume:input_type -> holdfast.queues.v1.PauseRequest
+	16, // 29: holdfast.queues.v1.Queues.ListTasks:input_type -> holdfast.queues.v1.ListTasksRequest
+	16, // 30: holdfast.queues.v1.Queues.ListDead:input_type -> holdfast.queues.v1.ListTasksRequest
+	18, // 31: holdfast.queues.v1.Queues.StartJob:input_type -> holdfast.queues.v1.JobRequest
+	18, // 32: holdfast.queues.v1.Queues.Redrive:input_type -> holdfast.queues.v1.JobRequest
+	18, // 33: holdfast.queues.v1.Queues.Discard:input_type -> holdfast.queues.v1.JobRequest
+	19, // 34: holdfast.queues.v1.Queues.GetJob:input_type -> holdfast.queues.v1.GetJobRequest
+	19, // 35: holdfast.queues.v1.Queues.StopJob:input_type -> holdfast.queues.v1.GetJobRequest
+	0,  // 36: holdfast.queues.v1.Queues.SetDefaultQuota:input_type -> holdfast.queues.v1.Quota
+	1,  // 37: holdfast.queues.v1.Queues.GetDefaultQuota:input_type -> holdfast.queues.v1.GetDefaultQuotaRequest
+	7,  // 38: holdfast.queues.v1.Queues.GetQueue:output_type -> holdfast.queues.v1.Queue
+	14, // 39: holdfast.queues.v1.Queues.ListQueues:output_type -> holdfast.queues.v1.ListQueuesResponse
+	7,  // 40: holdfast.queues.v1.Queues.Configure:output_type -> holdfast.queues.v1.Queue
+	4,  // 41: holdfast.queues.v1.Queues.DeleteQueue:output_type -> holdfast.queues.v1.Deleted
+	7,  // 42: holdfast.queues.v1.Queues.Pause:output_type -> holdfast.queues.v1.Queue
+	7,  // 43: holdfast.queues.v1.Queues.Resume:output_type -> holdfast.queues.v1.Queue
+	17, // 44: holdfast.queues.v1.Queues.ListTasks:output_type -> holdfast.queues.v1.ListTasksResponse
+	17, // 45: holdfast.queues.v1.Queues.ListDead:output_type -> holdfast.queues.v1.ListTasksResponse
+	20, // 46: holdfast.queues.v1.Queues.StartJob:output_type -> holdfast.queues.v1.Job
+	20, // 47: holdfast.queues.v1.Queues.Redrive:output_type -> holdfast.queues.v1.Job
+	20, // 48: holdfast.queues.v1.Queues.Discard:output_type -> holdfast.queues.v1.Job
+	20, // 49: holdfast.queues.v1.Queues.GetJob:output_type -> holdfast.queues.v1.Job
+	20, // 50: holdfast.queues.v1.Queues.StopJob:output_type -> holdfast.queues.v1.Job
+	0,  // 51: holdfast.queues.v1.Queues.SetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	0,  // 52: holdfast.queues.v1.Queues.GetDefaultQuota:output_type -> holdfast.queues.v1.Quota
+	38, // [38:53] is the sub-list for method output_type
+	23, // [23:38] is the sub-list for method input_type
+	23, // [23:23] is the sub-list for extension type_name
+	23, // [23:23] is the sub-list for extension extendee
+	0,  // [0:23] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queues_v1_queues_proto_init() }
@@ -2181,7 +2255,7 @@ func file_holdfast_queues_v1_queues_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queues_v1_queues_proto_rawDesc), len(file_holdfast_queues_v1_queues_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   23,
+			NumMessages:   24,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

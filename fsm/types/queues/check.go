@@ -69,6 +69,14 @@ func (c *checker) addQueue(row *state.Queue) error {
 		return err
 	}
 
+	tags, err := tagRows.GetNoCopy(c.v, q.key())
+	if err != nil {
+		return err
+	}
+	if tags != nil {
+		c.rows[tagRows.Prefix]++
+	}
+
 	clear(row.Depth)
 	clear(row.ReadyByPriority)
 	row.Leases = 0
@@ -357,12 +365,13 @@ func (c *checker) checkSets() error {
 func (c *checker) checkOrphans() error {
 	found := func(table byte) error {
 		if c.rows[table]--; c.rows[table] < 0 {
-			return fmt.Errorf("table %c has more rows than the tasks need", table)
+			return fmt.Errorf("table %c has more rows than the queues and tasks need", table)
 		}
 		return nil
 	}
 
 	return cmp.Or(
+		checkEach(c.v, tagRows, func(*state.Tags) error { return found(tagRows.Prefix) }),
 		checkEach(c.v, bodies, func(*state.Body) error { return found(bodies.Prefix) }),
 		checkEach(c.v, results, func(*state.Result) error { return found(results.Prefix) }),
 		checkEach(c.v, positions, func(*state.Position) error { return found(positions.Prefix) }),

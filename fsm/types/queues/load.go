@@ -46,7 +46,7 @@ func loadRow(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 			return err
 		}
 	}
-	return message.LoadInto(tx, key, value, counters, tasks, bodies, results, positions, uniques, shares, windows, jobs, dependencies, outputs, subscribers)
+	return message.LoadInto(tx, key, value, counters, tagRows, tasks, bodies, results, positions, uniques, shares, windows, jobs, dependencies, outputs, subscribers)
 }
 
 // loadQueue stores a queue restored from a backup. It pauses the queue, because its tasks may have run since the backup was taken.

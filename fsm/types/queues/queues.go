@@ -74,6 +74,8 @@ const (
 	MaxSubqueues = 1000
 	// MaxJobs limits the number of unfinished jobs in a queue.
 	MaxJobs = 16
+	// MaxTags limits the number of tags of a queue.
+	MaxTags = 50
 	// MaxTasks limits the number of tasks in one lease result or one page of a list.
 	MaxTasks = 1000
 	// MaxBytes is a soft limit on the total size of the tasks in one lease result or one page of a list.

@@ -102,6 +102,12 @@ func getQueue(v *fsm.View, req *state.QueueRef) (*state.QueueInfo, error) {
 		return nil, err
 	}
 
+	tags, err := tagRows.GetNoCopy(v, q.key())
+	if err != nil {
+		return nil, err
+	}
+	info.Tags = tags.GetPairs()
+
 	info.LargestKeys, err = q.largestKeys()
 	return info, err
 }

@@ -17,6 +17,7 @@ import (
 var (
 	counters  = message.Table[state.Counters, *state.Counters]{Prefix: 'c'} // by slotKey
 	queueRows = message.Table[state.Queue, *state.Queue]{Prefix: 'q'}       // by slot and name
+	tagRows   = message.Table[state.Tags, *state.Tags]{Prefix: 'T'}         // by slot and name
 	tasks     = message.Table[state.Task, *state.Task]{Prefix: 't'}         // by idKey
 	bodies    = message.Table[state.Body, *state.Body]{Prefix: 'b'}         // by idKey
 	results   = message.Table[state.Result, *state.Result]{Prefix: 'r'}     // by idKey

@@ -2,6 +2,7 @@ package queues
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
@@ -47,6 +48,10 @@ func configure(q *queue, req *state.Configure) (*state.Empty, error) {
 		return nil, err
 	}
 
+	if err := q.changeTags(req.Tags, req.RemoveTags); err != nil {
+		return nil, err
+	}
+
 	for _, limit := range req.TypeLimits {
 		typ := q.ensureType(limit.Type)
 		typ.MaxRunning = limit.MaxRunning
@@ -85,6 +90,43 @@ func configure(q *queue, req *state.Configure) (*state.Empty, error) {
 
 	q.wake()
 	return &state.Empty{}, q.planSweep()
+}
+
+// changeTags removes the tags whose keys are in remove, and then adds or replaces those in set. If the queue would have more than
+// MaxTags, it changes nothing and returns an fsm.Invalid error.
+func (q *queue) changeTags(set []*state.Pair, remove []string) error {
+	if len(set)+len(remove) == 0 {
+		return nil
+	}
+
+	old, err := tagRows.GetNoCopy(q.tx, q.key())
+	if err != nil {
+		return err
+	}
+
+	tags := slices.DeleteFunc(slices.Clone(old.GetPairs()), func(tag *state.Pair) bool {
+		return slices.Contains(remove, tag.Key) || slices.ContainsFunc(set, func(p *state.Pair) bool { return p.Key == tag.Key })
+	})
+	tags = append(tags, set...)
+	slices.SortStableFunc(tags, func(a, b *state.Pair) int { return cmp.Compare(a.Key, b.Key) })
+
+	switch {
+	case len(tags) > MaxTags:
+		return fsm.Errorf(fsm.Invalid, "the queue would have %d tags, the maximum is %d", len(tags), MaxTags)
+	case len(tags) > 0:
+		tagRows.Put(q.tx, q.key(), &state.Tags{Pairs: tags})
+	case old != nil:
+		tagRows.Delete(q.tx, q.key())
+	}
+	return nil
+}
+
+// deleteRows deletes an empty queue and its tags.
+func (q *queue) deleteRows() {
+	queueRows.Delete(q.tx, q.key())
+	if q.tx.Level() >= fsm.MessagesLevel {
+		tagRows.Delete(q.tx, q.key())
+	}
 }
 
 func pause(tx *fsm.Tx, req *state.Pause) (*state.Empty, error) {
@@ -137,7 +179,7 @@ func deleteQueue(q *queue, _ *state.QueueRef) (*state.Empty, error) {
 		}
 	}
 
-	queueRows.Delete(q.tx, q.key())
+	q.deleteRows()
 	return &state.Empty{}, nil
 }
 
@@ -181,7 +223,7 @@ func (q *queue) finishDeleting() bool {
 		return false
 	}
 
-	queueRows.Delete(q.tx, q.key())
+	q.deleteRows()
 	return true
 }
 

@@ -45,12 +45,16 @@ func mergeSQSSettings(s, fallback *state.SQSSettings) *state.SQSSettings {
 		DeduplicateInGroup:   cmp.Or(s.DeduplicateInGroup, fallback.DeduplicateInGroup),
 		MaxReceives:          cmp.Or(s.MaxReceives, fallback.MaxReceives),
 		DeadLetterQueue:      cmp.Or(s.DeadLetterQueue, fallback.DeadLetterQueue),
+		Encrypted:            cmp.Or(s.Encrypted, fallback.Encrypted),
+		ThroughputPerGroup:   cmp.Or(s.ThroughputPerGroup, fallback.ThroughputPerGroup),
+		KeyReusePeriod:       cmp.Or(s.KeyReusePeriod, fallback.KeyReusePeriod),
+		AllowAllRedrives:     cmp.Or(s.AllowAllRedrives, fallback.AllowAllRedrives),
 		CreatedAt:            s.CreatedAt,
 		ChangedAt:            s.ChangedAt,
 	}
 }
 
-// fullSQSSettings returns s with all fields set.
+// fullSQSSettings returns s with the defaults of its unset fields.
 func fullSQSSettings(s *state.SQSSettings) *state.SQSSettings {
 	return mergeSQSSettings(s, &state.SQSSettings{
 		VisibilityTimeout: new(uint32(30)), Delay: new(uint32(0)), Retention: new(uint32(defaultMessageRetentionMs / 1000)),

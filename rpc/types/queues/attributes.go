@@ -22,7 +22,7 @@ const (
 const TypeAttribute = "holdfast.type"
 
 var (
-	attributeName = regexp.MustCompile(`^[\w-]+(\.[\w-]+)*$`)
+	attributeName = regexp.MustCompile(`^[\w\p{Latin}-]+(\.[\w\p{Latin}-]+)*$`)
 	// reservedName matches the names under which SQS system attributes are stored. Producers may not use them, so consumers can trust
 	// their values.
 	reservedName  = regexp.MustCompile(`^(?i)(aws|amazon)\.`)

@@ -121,6 +121,13 @@ func (e *Engine) configure(ctx context.Context, req *pb.ConfigureRequest) (*pb.Q
 		command.Settings.MaxRunningPerKey = nil
 	}
 
+	command.Tags = c.tags(req.Tags, req.RemoveTags)
+	command.RemoveTags = req.RemoveTags
+	c.Add(e.checkMetadataLevel(req))
+	if req.Sqs.GetEncrypted() && c.Err == nil {
+		c.Add(e.checkAllNodesEncrypt(ctx))
+	}
+
 	if target := req.Sqs.GetDeadLetterQueue(); target != "" && c.Err == nil {
 		c.Add(e.checkDeadLetterQueue(ctx, target))
 	}

@@ -159,6 +159,8 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 	switch {
 	case (s.GetDeduplicateByContent() || s.GetDeduplicateInGroup()) && !IsFIFO(queue):
 		c.Failf("only queues whose name ends with .fifo deduplicate messages")
+	case s.GetThroughputPerGroup() && !IsFIFO(queue):
+		c.Failf("sqs.throughput_per_group is only for queues whose name ends with .fifo")
 	case target != "" && s.GetMaxReceives() == 0:
 		c.Failf("sqs.dead_letter_queue needs sqs.max_receives")
 	case target == queue:
@@ -177,6 +179,10 @@ func (c *checker) sqsSettings(queue string, s *pb.SQSSettings) *state.SQSSetting
 		DeduplicateByContent: s.DeduplicateByContent,
 		DeduplicateInGroup:   s.DeduplicateInGroup,
 		DeadLetterQueue:      s.DeadLetterQueue,
+		Encrypted:            s.Encrypted,
+		ThroughputPerGroup:   s.ThroughputPerGroup,
+		KeyReusePeriod:       between("key_reuse_period", s.KeyReusePeriod, 60, day),
+		AllowAllRedrives:     s.AllowAllRedrives,
 	}
 }
 
@@ -204,5 +210,6 @@ func SQSSettingsOf(s *state.SQSSettings) *pb.SQSSettings {
 		VisibilityTimeout: s.VisibilityTimeout, Delay: s.Delay, Retention: s.Retention, MaxMessageBytes: s.MaxMessageBytes, Wait: s.Wait,
 		DeduplicateByContent: s.DeduplicateByContent, DeduplicateInGroup: s.DeduplicateInGroup,
 		MaxReceives: s.MaxReceives, DeadLetterQueue: s.DeadLetterQueue,
+		Encrypted: s.Encrypted, ThroughputPerGroup: s.ThroughputPerGroup, KeyReusePeriod: s.KeyReusePeriod, AllowAllRedrives: s.AllowAllRedrives,
 	}
 }

@@ -84,6 +84,7 @@ func open(env serve.Env) (*serve.Service, error) {
 	ops := slices.Concat(e.taskOps(), e.queueOps(), e.workflowOps(), e.scheduleOps())
 	e.node.HandleLeader(topicReady, e.serveReady)
 	e.node.HandleLeader(topicFinished, e.serveFinished)
+	e.node.HandleGather(topicEncrypted, e.serveEncrypted)
 	env.Register(e.runTimes, newCollector(e))
 
 	deliveries := leader.Config{Node: e.node, Log: e.log, Do: e.Do, QuotaReached: func(ctx context.Context, queue string) bool {

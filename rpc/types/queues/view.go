@@ -117,7 +117,7 @@ func queueOf(info *state.QueueInfo) *pb.Queue {
 			Queue: q.Name, MaxAttempts: s.MaxAttempts, Backoff: backoffOf(s.Backoff), Timeout: optionalSeconds(s.TimeoutMs),
 			MaxRunning: s.MaxRunning, MaxRunningByType: make(map[string]uint32), RatePolicy: s.RatePolicy,
 			Retention: optionalSeconds(s.RetentionMs), DeadRetention: optionalSeconds(s.DeadRetentionMs),
-			MaxRunningPerKey: new(s.GetMaxRunningPerKey()), Sqs: SQSSettingsOf(s.Sqs),
+			MaxRunningPerKey: new(s.GetMaxRunningPerKey()), Sqs: SQSSettingsOf(s.Sqs), Tags: mapOf(info.Tags),
 		},
 		Totals: eventsOf(q.Totals, 1), Rates: eventsOf(info.Recent, max(seconds(info.RecentMs), 1)),
 		WaitSeconds: latencyOf(info.Wait), RunSeconds: latencyOf(info.Run), OldestReadySeconds: oldestReady(info, info.Now),

@@ -1613,7 +1613,10 @@ type Configure struct {
 	// Remove max_tasks and max_bytes, so that the default applies.
 	DefaultQuota bool `protobuf:"varint,4,opt,name=default_quota,json=defaultQuota,proto3" json:"default_quota,omitempty"`
 	// Leave the settings for SQS as they are, if the queue has some.
-	KeepSqs       bool `protobuf:"varint,5,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
+	KeepSqs bool `protobuf:"varint,5,opt,name=keep_sqs,json=keepSqs,proto3" json:"keep_sqs,omitempty"`
+	// Tags to add or change, and the keys of tags to remove.
+	Tags          []*Pair  `protobuf:"bytes,16,rep,name=tags,proto3" json:"tags,omitempty"`
+	RemoveTags    []string `protobuf:"bytes,17,rep,name=remove_tags,json=removeTags,proto3" json:"remove_tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1681,6 +1684,20 @@ func (x *Configure) GetKeepSqs() bool {
 		return x.KeepSqs
 	}
 	return false
+}
+
+func (x *Configure) GetTags() []*Pair {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *Configure) GetRemoveTags() []string {
+	if x != nil {
+		return x.RemoveTags
+	}
+	return nil
 }
 
 type Pause struct {
@@ -2123,6 +2140,8 @@ type QueueInfo struct {
 	Outbox uint64 `protobuf:"varint,10,opt,name=outbox,proto3" json:"outbox,omitempty"`
 	// The number of tasks that are leased or could be leased, considering pauses and limits on running tasks.
 	Backlog *uint32 `protobuf:"varint,11,opt,name=backlog,proto3,oneof" json:"backlog,omitempty"`
+	// Not set in a QueueList.
+	Tags []*Pair `protobuf:"bytes,22,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The fairness keys with the most ready tasks, largest first. Only OpGetQueue sets it.
 	LargestKeys   []*KeySize `protobuf:"bytes,32,rep,name=largest_keys,json=largestKeys,proto3" json:"largest_keys,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2234,6 +2253,13 @@ func (x *QueueInfo) GetBacklog() uint32 {
 		return *x.Backlog
 	}
 	return 0
+}
+
+func (x *QueueInfo) GetTags() []*Pair {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
 }
 
 func (x *QueueInfo) GetLargestKeys() []*KeySize {
@@ -2690,14 +2716,17 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04late\x18\x06 \x01(\bR\x04late\" \n" +
 	"\bQueueRef\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\"\a\n" +
-	"\x05Empty\"\xaf\x02\n" +
+	"\x05Empty\"\x82\x03\n" +
 	"\tConfigure\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12L\n" +
 	"\vtype_limits\x18\x03 \x03(\v2+.holdfast.queuestate.v1.Configure.TypeLimitR\n" +
 	"typeLimits\x12#\n" +
 	"\rdefault_quota\x18\x04 \x01(\bR\fdefaultQuota\x12\x19\n" +
-	"\bkeep_sqs\x18\x05 \x01(\bR\akeepSqs\x1a@\n" +
+	"\bkeep_sqs\x18\x05 \x01(\bR\akeepSqs\x120\n" +
+	"\x04tags\x18\x10 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x04tags\x12\x1f\n" +
+	"\vremove_tags\x18\x11 \x03(\tR\n" +
+	"removeTags\x1a@\n" +
 	"\tTypeLimit\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x1f\n" +
 	"\vmax_running\x18\x02 \x01(\rR\n" +
@@ -2735,7 +2764,7 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x04next\x18\x03 \x01(\x04R\x04next\x12\x19\n" +
 	"\x05total\x18\x04 \x01(\rH\x00R\x05total\x88\x01\x01\x12\x1e\n" +
 	"\vnext_due_at\x18\x05 \x01(\x03R\tnextDueAtB\b\n" +
-	"\x06_total\"\xfe\x03\n" +
+	"\x06_total\"\xb0\x04\n" +
 	"\tQueueInfo\x123\n" +
 	"\x05queue\x18\x01 \x01(\v2\x1d.holdfast.queuestate.v1.QueueR\x05queue\x12\x16\n" +
 	"\x06exists\x18\x02 \x01(\bR\x06exists\x12&\n" +
@@ -2748,7 +2777,8 @@ const file_holdfast_queuestate_v1_ops_proto_rawDesc = "" +
 	"\x03now\x18\t \x01(\x03R\x03now\x12\x16\n" +
 	"\x06outbox\x18\n" +
 	" \x01(\x04R\x06outbox\x12\x1d\n" +
-	"\abacklog\x18\v \x01(\rH\x00R\abacklog\x88\x01\x01\x12B\n" +
+	"\abacklog\x18\v \x01(\rH\x00R\abacklog\x88\x01\x01\x120\n" +
+	"\x04tags\x18\x16 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x04tags\x12B\n" +
 	"\flargest_keys\x18  \x03(\v2\x1f.holdfast.queuestate.v1.KeySizeR\vlargestKeysB\n" +
 	"\n" +
 	"\b_backlog\"I\n" +
@@ -2857,22 +2887,24 @@ var file_holdfast_queuestate_v1_ops_proto_depIdxs = []int32{
 	39, // 20: holdfast.queuestate.v1.Outcome.state:type_name -> holdfast.queuestate.v1.State
 	40, // 21: holdfast.queuestate.v1.Configure.settings:type_name -> holdfast.queuestate.v1.Settings
 	33, // 22: holdfast.queuestate.v1.Configure.type_limits:type_name -> holdfast.queuestate.v1.Configure.TypeLimit
-	41, // 23: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
-	42, // 24: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
-	43, // 25: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
-	44, // 26: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
-	24, // 27: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
-	45, // 28: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
-	46, // 29: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
-	30, // 30: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
-	30, // 31: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
-	29, // 32: holdfast.queuestate.v1.QueueInfo.largest_keys:type_name -> holdfast.queuestate.v1.KeySize
-	28, // 33: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
-	34, // [34:34] is the sub-list for method output_type
-	34, // [34:34] is the sub-list for method input_type
-	34, // [34:34] is the sub-list for extension type_name
-	34, // [34:34] is the sub-list for extension extendee
-	0,  // [0:34] is the sub-list for field type_name
+	35, // 23: holdfast.queuestate.v1.Configure.tags:type_name -> holdfast.queuestate.v1.Pair
+	41, // 24: holdfast.queuestate.v1.TaskInfo.task:type_name -> holdfast.queuestate.v1.Task
+	42, // 25: holdfast.queuestate.v1.TaskInfo.body:type_name -> holdfast.queuestate.v1.Body
+	43, // 26: holdfast.queuestate.v1.TaskInfo.parents:type_name -> holdfast.queuestate.v1.Parent
+	44, // 27: holdfast.queuestate.v1.ListTasks.filter:type_name -> holdfast.queuestate.v1.Filter
+	24, // 28: holdfast.queuestate.v1.TaskList.tasks:type_name -> holdfast.queuestate.v1.TaskInfo
+	45, // 29: holdfast.queuestate.v1.QueueInfo.queue:type_name -> holdfast.queuestate.v1.Queue
+	46, // 30: holdfast.queuestate.v1.QueueInfo.recent:type_name -> holdfast.queuestate.v1.Events
+	30, // 31: holdfast.queuestate.v1.QueueInfo.wait:type_name -> holdfast.queuestate.v1.Percentiles
+	30, // 32: holdfast.queuestate.v1.QueueInfo.run:type_name -> holdfast.queuestate.v1.Percentiles
+	35, // 33: holdfast.queuestate.v1.QueueInfo.tags:type_name -> holdfast.queuestate.v1.Pair
+	29, // 34: holdfast.queuestate.v1.QueueInfo.largest_keys:type_name -> holdfast.queuestate.v1.KeySize
+	28, // 35: holdfast.queuestate.v1.QueueList.queues:type_name -> holdfast.queuestate.v1.QueueInfo
+	36, // [36:36] is the sub-list for method output_type
+	36, // [36:36] is the sub-list for method input_type
+	36, // [36:36] is the sub-list for extension type_name
+	36, // [36:36] is the sub-list for extension extendee
+	0,  // [0:36] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_ops_proto_init() }

@@ -321,7 +321,7 @@ func (x Job_Action) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Job_Action.Descriptor instead.
 func (Job_Action) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{27, 0}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{28, 0}
 }
 
 // Pair is an entry of a map. Lists of pairs are sorted by key.
@@ -2559,10 +2559,15 @@ type SQSSettings struct {
 	MaxReceives     *uint32 `protobuf:"varint,8,opt,name=max_receives,json=maxReceives,proto3,oneof" json:"max_receives,omitempty"`
 	DeadLetterQueue *string `protobuf:"bytes,9,opt,name=dead_letter_queue,json=deadLetterQueue,proto3,oneof" json:"dead_letter_queue,omitempty"`
 	// The state machine sets these two.
-	CreatedAt     int64 `protobuf:"varint,10,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
-	ChangedAt     int64 `protobuf:"varint,11,opt,name=changed_at,json=changedAt,proto3" json:"changed_at,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	CreatedAt int64 `protobuf:"varint,10,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	ChangedAt int64 `protobuf:"varint,11,opt,name=changed_at,json=changedAt,proto3" json:"changed_at,omitempty"`
+	// These are only stored and returned. They have no default, because nodes below feature level 16 do not know them.
+	Encrypted          *bool   `protobuf:"varint,22,opt,name=encrypted,proto3,oneof" json:"encrypted,omitempty"`
+	ThroughputPerGroup *bool   `protobuf:"varint,23,opt,name=throughput_per_group,json=throughputPerGroup,proto3,oneof" json:"throughput_per_group,omitempty"`
+	KeyReusePeriod     *uint32 `protobuf:"varint,24,opt,name=key_reuse_period,json=keyReusePeriod,proto3,oneof" json:"key_reuse_period,omitempty"`
+	AllowAllRedrives   *bool   `protobuf:"varint,25,opt,name=allow_all_redrives,json=allowAllRedrives,proto3,oneof" json:"allow_all_redrives,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *SQSSettings) Reset() {
@@ -2672,6 +2677,80 @@ func (x *SQSSettings) GetChangedAt() int64 {
 	return 0
 }
 
+func (x *SQSSettings) GetEncrypted() bool {
+	if x != nil && x.Encrypted != nil {
+		return *x.Encrypted
+	}
+	return false
+}
+
+func (x *SQSSettings) GetThroughputPerGroup() bool {
+	if x != nil && x.ThroughputPerGroup != nil {
+		return *x.ThroughputPerGroup
+	}
+	return false
+}
+
+func (x *SQSSettings) GetKeyReusePeriod() uint32 {
+	if x != nil && x.KeyReusePeriod != nil {
+		return *x.KeyReusePeriod
+	}
+	return 0
+}
+
+func (x *SQSSettings) GetAllowAllRedrives() bool {
+	if x != nil && x.AllowAllRedrives != nil {
+		return *x.AllowAllRedrives
+	}
+	return false
+}
+
+// Tags holds the tags of a queue. They have a row of their own, because most commands rewrite the queue's row.
+type Tags struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Sorted by key, and never empty.
+	Pairs         []*Pair `protobuf:"bytes,1,rep,name=pairs,proto3" json:"pairs,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Tags) Reset() {
+	*x = Tags{}
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Tags) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Tags) ProtoMessage() {}
+
+func (x *Tags) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Tags.ProtoReflect.Descriptor instead.
+func (*Tags) Descriptor() ([]byte, []int) {
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *Tags) GetPairs() []*Pair {
+	if x != nil {
+		return x.Pairs
+	}
+	return nil
+}
+
 // TaskType holds a queue's settings and counts for one task type. Fields that Queue also has are described there.
 type TaskType struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -2688,7 +2767,7 @@ type TaskType struct {
 
 func (x *TaskType) Reset() {
 	*x = TaskType{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2700,7 +2779,7 @@ func (x *TaskType) String() string {
 func (*TaskType) ProtoMessage() {}
 
 func (x *TaskType) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2713,7 +2792,7 @@ func (x *TaskType) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TaskType.ProtoReflect.Descriptor instead.
 func (*TaskType) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *TaskType) GetName() string {
@@ -2776,7 +2855,7 @@ type Lane struct {
 
 func (x *Lane) Reset() {
 	*x = Lane{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2788,7 +2867,7 @@ func (x *Lane) String() string {
 func (*Lane) ProtoMessage() {}
 
 func (x *Lane) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2801,7 +2880,7 @@ func (x *Lane) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lane.ProtoReflect.Descriptor instead.
 func (*Lane) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Lane) GetNumber() uint32 {
@@ -2874,7 +2953,7 @@ type Events struct {
 
 func (x *Events) Reset() {
 	*x = Events{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2886,7 +2965,7 @@ func (x *Events) String() string {
 func (*Events) ProtoMessage() {}
 
 func (x *Events) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2899,7 +2978,7 @@ func (x *Events) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Events.ProtoReflect.Descriptor instead.
 func (*Events) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Events) GetEnqueued() uint64 {
@@ -2986,7 +3065,7 @@ type Period struct {
 
 func (x *Period) Reset() {
 	*x = Period{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2998,7 +3077,7 @@ func (x *Period) String() string {
 func (*Period) ProtoMessage() {}
 
 func (x *Period) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[25]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3011,7 +3090,7 @@ func (x *Period) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Period.ProtoReflect.Descriptor instead.
 func (*Period) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *Period) GetStartedAt() int64 {
@@ -3061,7 +3140,7 @@ type Filter struct {
 
 func (x *Filter) Reset() {
 	*x = Filter{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3073,7 +3152,7 @@ func (x *Filter) String() string {
 func (*Filter) ProtoMessage() {}
 
 func (x *Filter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[26]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3086,7 +3165,7 @@ func (x *Filter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Filter.ProtoReflect.Descriptor instead.
 func (*Filter) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Filter) GetState() State {
@@ -3174,7 +3253,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3186,7 +3265,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[27]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3199,7 +3278,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Job) GetId() uint64 {
@@ -3297,7 +3376,7 @@ type StartJob struct {
 
 func (x *StartJob) Reset() {
 	*x = StartJob{}
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3309,7 +3388,7 @@ func (x *StartJob) String() string {
 func (*StartJob) ProtoMessage() {}
 
 func (x *StartJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[28]
+	mi := &file_holdfast_queuestate_v1_rows_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3322,7 +3401,7 @@ func (x *StartJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StartJob.ProtoReflect.Descriptor instead.
 func (*StartJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_queuestate_v1_rows_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StartJob) GetQueue() string {
@@ -3648,7 +3727,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"_max_tasksB\f\n" +
 	"\n" +
 	"_max_bytesB\x16\n" +
-	"\x14_max_running_per_key\"\xfb\x04\n" +
+	"\x14_max_running_per_key\"\x8a\a\n" +
 	"\vSQSSettings\x122\n" +
 	"\x12visibility_timeout\x18\x01 \x01(\rH\x00R\x11visibilityTimeout\x88\x01\x01\x12\x19\n" +
 	"\x05delay\x18\x02 \x01(\rH\x01R\x05delay\x88\x01\x01\x12!\n" +
@@ -3663,7 +3742,12 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"created_at\x18\n" +
 	" \x01(\x03R\tcreatedAt\x12\x1d\n" +
 	"\n" +
-	"changed_at\x18\v \x01(\x03R\tchangedAtB\x15\n" +
+	"changed_at\x18\v \x01(\x03R\tchangedAt\x12!\n" +
+	"\tencrypted\x18\x16 \x01(\bH\tR\tencrypted\x88\x01\x01\x125\n" +
+	"\x14throughput_per_group\x18\x17 \x01(\bH\n" +
+	"R\x12throughputPerGroup\x88\x01\x01\x12-\n" +
+	"\x10key_reuse_period\x18\x18 \x01(\rH\vR\x0ekeyReusePeriod\x88\x01\x01\x121\n" +
+	"\x12allow_all_redrives\x18\x19 \x01(\bH\fR\x10allowAllRedrives\x88\x01\x01B\x15\n" +
 	"\x13_visibility_timeoutB\b\n" +
 	"\x06_delayB\f\n" +
 	"\n" +
@@ -3673,7 +3757,14 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x17_deduplicate_by_contentB\x17\n" +
 	"\x15_deduplicate_in_groupB\x0f\n" +
 	"\r_max_receivesB\x14\n" +
-	"\x12_dead_letter_queue\"\xb9\x01\n" +
+	"\x12_dead_letter_queueB\f\n" +
+	"\n" +
+	"_encryptedB\x17\n" +
+	"\x15_throughput_per_groupB\x13\n" +
+	"\x11_key_reuse_periodB\x15\n" +
+	"\x13_allow_all_redrives\":\n" +
+	"\x04Tags\x122\n" +
+	"\x05pairs\x18\x01 \x03(\v2\x1c.holdfast.queuestate.v1.PairR\x05pairs\"\xb9\x01\n" +
 	"\bTaskType\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06paused\x18\x02 \x01(\bR\x06paused\x12\x1f\n" +
@@ -3783,7 +3874,7 @@ func file_holdfast_queuestate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_queuestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_holdfast_queuestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(State)(0),            // 0: holdfast.queuestate.v1.State
 	(MoveFailure)(0),      // 1: holdfast.queuestate.v1.MoveFailure
@@ -3811,13 +3902,14 @@ var file_holdfast_queuestate_v1_rows_proto_goTypes = []any{
 	(*ShareLane)(nil),     // 23: holdfast.queuestate.v1.ShareLane
 	(*Settings)(nil),      // 24: holdfast.queuestate.v1.Settings
 	(*SQSSettings)(nil),   // 25: holdfast.queuestate.v1.SQSSettings
-	(*TaskType)(nil),      // 26: holdfast.queuestate.v1.TaskType
-	(*Lane)(nil),          // 27: holdfast.queuestate.v1.Lane
-	(*Events)(nil),        // 28: holdfast.queuestate.v1.Events
-	(*Period)(nil),        // 29: holdfast.queuestate.v1.Period
-	(*Filter)(nil),        // 30: holdfast.queuestate.v1.Filter
-	(*Job)(nil),           // 31: holdfast.queuestate.v1.Job
-	(*StartJob)(nil),      // 32: holdfast.queuestate.v1.StartJob
+	(*Tags)(nil),          // 26: holdfast.queuestate.v1.Tags
+	(*TaskType)(nil),      // 27: holdfast.queuestate.v1.TaskType
+	(*Lane)(nil),          // 28: holdfast.queuestate.v1.Lane
+	(*Events)(nil),        // 29: holdfast.queuestate.v1.Events
+	(*Period)(nil),        // 30: holdfast.queuestate.v1.Period
+	(*Filter)(nil),        // 31: holdfast.queuestate.v1.Filter
+	(*Job)(nil),           // 32: holdfast.queuestate.v1.Job
+	(*StartJob)(nil),      // 33: holdfast.queuestate.v1.StartJob
 }
 var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.queuestate.v1.Task.state:type_name -> holdfast.queuestate.v1.State
@@ -3833,9 +3925,9 @@ var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	4,  // 10: holdfast.queuestate.v1.Body.trace_context:type_name -> holdfast.queuestate.v1.Pair
 	13, // 11: holdfast.queuestate.v1.Body.attributes:type_name -> holdfast.queuestate.v1.Attribute
 	24, // 12: holdfast.queuestate.v1.Queue.settings:type_name -> holdfast.queuestate.v1.Settings
-	26, // 13: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
-	28, // 14: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
-	29, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
+	27, // 13: holdfast.queuestate.v1.Queue.types:type_name -> holdfast.queuestate.v1.TaskType
+	29, // 14: holdfast.queuestate.v1.Queue.totals:type_name -> holdfast.queuestate.v1.Events
+	30, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
 	21, // 16: holdfast.queuestate.v1.Queue.recheck_from:type_name -> holdfast.queuestate.v1.LeasePosition
 	19, // 17: holdfast.queuestate.v1.Queue.move_tasks:type_name -> holdfast.queuestate.v1.MoveTask
 	20, // 18: holdfast.queuestate.v1.MoveTask.request:type_name -> holdfast.queuestate.v1.StartMoveTask
@@ -3843,18 +3935,19 @@ var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	23, // 20: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
 	5,  // 21: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
 	25, // 22: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
-	27, // 23: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
-	4,  // 24: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	28, // 25: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
-	0,  // 26: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	32, // 27: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
-	3,  // 28: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	30, // 29: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
-	30, // [30:30] is the sub-list for method output_type
-	30, // [30:30] is the sub-list for method input_type
-	30, // [30:30] is the sub-list for extension type_name
-	30, // [30:30] is the sub-list for extension extendee
-	0,  // [0:30] is the sub-list for field type_name
+	4,  // 23: holdfast.queuestate.v1.Tags.pairs:type_name -> holdfast.queuestate.v1.Pair
+	28, // 24: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	4,  // 25: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
+	29, // 26: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	0,  // 27: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
+	33, // 28: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	3,  // 29: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
+	31, // 30: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	31, // [31:31] is the sub-list for method output_type
+	31, // [31:31] is the sub-list for method input_type
+	31, // [31:31] is the sub-list for extension type_name
+	31, // [31:31] is the sub-list for extension extendee
+	0,  // [0:31] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_rows_proto_init() }
@@ -3871,7 +3964,7 @@ func file_holdfast_queuestate_v1_rows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_queuestate_v1_rows_proto_rawDesc), len(file_holdfast_queuestate_v1_rows_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

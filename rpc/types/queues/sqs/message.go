@@ -48,19 +48,17 @@ func (a *attribute) check(name string) error {
 		return fail(invalidParameter, "the message attribute %.100s needs a DataType", name)
 	case (a.isBinary() && a.StringValue != "") || (!a.isBinary() && len(a.BinaryValue) > 0):
 		return fail(invalidParameter, "the message attribute %.100s has a value that does not suit its DataType", name)
-	}
-	return checkText("the message attribute "+name, a.StringValue)
-}
-
-// checkText returns an error if text contains a character that SQS rejects because XML cannot carry them.
-func checkText(what, text string) error {
-	isInvalid := func(r rune) bool {
-		return (r < ' ' && r != '\t' && r != '\n' && r != '\r') || r == 0xFFFE || r == 0xFFFF
-	}
-	if strings.ContainsFunc(text, isInvalid) {
-		return fail(invalidContents, "%.200s has a control character: send it in base64", what)
+	case hasControlCharacter(a.StringValue):
+		return fail(invalidParameter, "the message attribute %.100s has a control character: send it as Binary", name)
 	}
 	return nil
+}
+
+// hasControlCharacter reports whether text contains a character that SQS rejects because XML cannot carry it.
+func hasControlCharacter(text string) bool {
+	return strings.ContainsFunc(text, func(r rune) bool {
+		return (r < ' ' && r != '\t' && r != '\n' && r != '\r') || r == 0xFFFE || r == 0xFFFF
+	})
 }
 
 func (a *attribute) stored() *pb.Attribute {

@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 	"github.com/holdfastdb/holdfast/internal/sleep"
@@ -35,8 +37,6 @@ type createQueueRequest struct {
 func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*queueRef, error) {
 	name := req.QueueName
 	isFIFO, err := strconv.ParseBool(cmp.Or(req.Attributes["FifoQueue"], "false"))
-	delete(req.Attributes, "FifoQueue")
-
 	switch {
 	case err != nil:
 		return nil, fail(invalidAttribute, "the attribute FifoQueue must be true or false")
@@ -44,8 +44,6 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*queue
 		return nil, fail(invalidParameter, "QueueName must have 1 to 80 letters, digits and characters of _-/:, which .fifo may follow")
 	case isFIFO != queues.IsFIFO(name):
 		return nil, fail(invalidParameter, "a name ends with .fifo if and only if the attribute FifoQueue is true")
-	case len(req.Tags) > 0:
-		return nil, fail(unsupportedOperation, "Holdfast does not support the parameter tags")
 	}
 
 	wanted, err := parseAttributes(name, req.Attributes)
@@ -65,11 +63,11 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*queue
 	case found.Deleting:
 		return nil, fail(queueDeletedRecently, "the queue %q is still being deleted: try again in a moment", name)
 	// A queue that was never configured through SQS has no attributes that could conflict, so it is configured below.
-	case found.Exists && (found.Settings.CreatedAt != 0 || len(req.Attributes) == 0):
-		return &queueRef{c.urlOf(name)}, c.checkSameAttributes(name, found.Settings, wanted)
+	case found.Exists && (found.Settings.CreatedAt != 0 || proto.Size(wanted)+len(req.Tags) == 0):
+		return &queueRef{c.urlOf(name)}, cmp.Or(c.checkSameAttributes(name, found.Settings, wanted), c.checkSameTags(ctx, name, req.Tags))
 	}
 
-	if err := c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: wanted, KeepSqs: true}); err != nil {
+	if err := c.configure(ctx, &pb.ConfigureRequest{Queue: name, Sqs: wanted, KeepSqs: true, Tags: req.Tags}); err != nil {
 		return nil, err
 	}
 
@@ -82,7 +80,7 @@ func (c *call) createQueue(ctx context.Context, req *createQueueRequest) (*queue
 
 // checkSameAttributes returns an error if a setting in wanted differs from the queue's current one. Unset fields are ignored.
 func (c *call) checkSameAttributes(queue string, current *state.SQSSettings, wanted *pb.SQSSettings) error {
-	present := c.attributesOf(queue, queues.SQSSettingsOf(current))
+	present := c.currentAttributes(queue, current)
 	given := c.attributesOf(queue, wanted)
 	for _, name := range slices.Sorted(maps.Keys(given)) {
 		if present[name] != given[name] {
@@ -203,21 +201,19 @@ func (c *call) getQueueAttributes(ctx context.Context, req *getAttributesRequest
 		all["RedrivePolicy"] = "" // it names another queue
 	}
 
-	chosen, err := selectAttributes(all, req.AttributeNames)
-	return &getAttributesResult{chosen}, err
-}
-
-// selectAttributes returns the named attributes, or all of them for the name All. It omits empty attributes.
-func selectAttributes(all map[string]string, names []string) (map[string]string, error) {
-	for _, name := range names {
+	for _, name := range req.AttributeNames {
 		if _, known := all[name]; !known && name != "All" {
-			return nil, fail(invalidAttributeName, "Holdfast does not support the attribute %.100s", name)
+			return nil, fail(invalidAttributeName, "queues have no attribute %.100s", name)
 		}
 	}
+	return &getAttributesResult{selectAttributes(all, req.AttributeNames)}, nil
+}
 
+// selectAttributes returns the named attributes, or all of them for the name All. It omits empty attributes and ignores unknown names.
+func selectAttributes(all map[string]string, names []string) map[string]string {
 	wantsAll := slices.Contains(names, "All")
 	maps.DeleteFunc(all, func(name, value string) bool { return value == "" || (!wantsAll && !slices.Contains(names, name)) })
-	return all, nil
+	return all
 }
 
 type setAttributesRequest struct {

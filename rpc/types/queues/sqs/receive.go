@@ -54,16 +54,17 @@ type receiveResult struct {
 
 func (c *call) receiveMessage(ctx context.Context, req *receiveRequest) (*receiveResult, error) {
 	queue, err := req.name()
+	if !queues.IsFIFO(queue) { // as in SQS, which lets a client send an attempt id to queues of both kinds
+		req.AttemptID = ""
+	}
 
-	// Validate the attribute names before leasing. A later error would hide the messages for their visibility timeout.
-	_, namesErr := selectAttributes(c.systemAttributes(&pb.Task{}), req.systemNames())
-	switch err = cmp.Or(err, namesErr); {
+	switch {
 	case err != nil:
 		return nil, err
 	case len(req.systemNames())+len(req.MessageAttributeNames) > maxNames:
 		return nil, fail(invalidParameter, "the request names more than %d attributes", maxNames)
-	case req.AttemptID != "" && (!queues.IsFIFO(queue) || !groupOrDedupID.MatchString(req.AttemptID)):
-		return nil, fail(invalidParameter, "ReceiveRequestAttemptId is only for FIFO queues, and has up to 128 characters of ASCII")
+	case req.AttemptID != "" && !groupOrDedupID.MatchString(req.AttemptID):
+		return nil, fail(invalidParameter, "ReceiveRequestAttemptId may have up to 128 characters of ASCII")
 	}
 
 	resp := &receiveResult{}
@@ -135,7 +136,7 @@ func (c *call) messageOf(t *pb.Task, req *receiveRequest) message {
 
 	m.MD5OfBody, m.MD5OfMessageAttributes = digestOf([]byte(m.Body)), digestOfAttributes(m.MessageAttributes)
 	if names := req.systemNames(); len(names) > 0 {
-		m.Attributes, _ = selectAttributes(c.systemAttributes(t), names) // the names were checked
+		m.Attributes = selectAttributes(c.systemAttributes(t), names)
 	}
 	return m
 }

@@ -5,8 +5,10 @@ import (
 	"context"
 	"errors"
 	"maps"
+	"net/http"
 	"regexp"
 	"slices"
+	"unicode/utf8"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/queues"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
@@ -22,7 +24,7 @@ const (
 )
 
 // groupOrDedupID matches valid values of MessageGroupId and MessageDeduplicationId.
-var groupOrDedupID = regexp.MustCompile(`^[!-~]{0,128}$`)
+var groupOrDedupID = regexp.MustCompile(`^[!-~]{1,128}$`)
 
 // newMessage is a message to send.
 type newMessage struct {
@@ -30,8 +32,21 @@ type newMessage struct {
 	DelaySeconds            *int
 	MessageAttributes       map[string]attribute
 	MessageSystemAttributes map[string]attribute
-	GroupID                 string `json:"MessageGroupId"`
-	DedupID                 string `json:"MessageDeduplicationId"`
+	GroupID                 *string `json:"MessageGroupId"`
+	DedupID                 *string `json:"MessageDeduplicationId"`
+}
+
+// groupID returns the MessageGroupId, or "" if the message has none.
+func (m *newMessage) groupID() string { return *cmp.Or(m.GroupID, new("")) }
+
+// traceHeaderOf returns the X-Ray trace header of a request. It returns "" for one that cannot be stored, because tracing, or a proxy
+// that adds the header, must not make a send fail.
+func traceHeaderOf(r *http.Request) string {
+	header := r.Header.Get("X-Amzn-Trace-Id")
+	if len(header) > maxTraceBytes || !utf8.ValidString(header) || hasControlCharacter(header) {
+		return ""
+	}
+	return header
 }
 
 // size returns the number of bytes that count toward MaximumMessageSize.
@@ -52,19 +67,33 @@ func (m *newMessage) check(queue string, s *state.SQSSettings) error {
 		return fail(invalidParameter, "the message has %d bytes, the MaximumMessageSize of the queue is %d", m.size(), s.GetMaxMessageBytes())
 	case len(m.MessageAttributes) > maxAttributes:
 		return fail(invalidParameter, "the message has %d attributes, the maximum is %d", len(m.MessageAttributes), maxAttributes)
-	case !groupOrDedupID.MatchString(m.GroupID) || !groupOrDedupID.MatchString(m.DedupID):
-		return fail(invalidParameter, "MessageGroupId and MessageDeduplicationId may have up to 128 letters, digits and punctuation marks of ASCII")
-	case !isFIFO && m.DedupID != "":
+	case m.GroupID != nil && !groupOrDedupID.MatchString(*m.GroupID):
+		return fail(invalidParameter, "MessageGroupId must have 1 to 128 letters, digits and punctuation marks of ASCII")
+	case m.DedupID != nil && !groupOrDedupID.MatchString(*m.DedupID):
+		return fail(invalidParameter, "MessageDeduplicationId must have 1 to 128 letters, digits and punctuation marks of ASCII")
+	case !isFIFO && m.DedupID != nil:
 		return fail(invalidParameter, "MessageDeduplicationId is only for FIFO queues")
-	case isFIFO && m.GroupID == "":
-		return fail(missingParameter, "a message for a FIFO queue needs a MessageGroupId")
-	case isFIFO && m.DedupID == "" && !s.GetDeduplicateByContent():
-		return fail(invalidParameter, "the message needs a MessageDeduplicationId, or the queue ContentBasedDeduplication")
 	case isFIFO && *cmp.Or(m.DelaySeconds, new(0)) != 0:
 		return fail(invalidParameter, "a message for a FIFO queue cannot have DelaySeconds: set it for the queue")
+	case hasControlCharacter(m.MessageBody):
+		return fail(invalidContents, "MessageBody has a control character: send it in base64")
 	}
+	return nil
+}
 
-	return checkText("MessageBody", m.MessageBody)
+// checkFIFOIDs returns an error if a message for a FIFO queue lacks an id that the queue requires. As in SQS, this fails a whole batch.
+func checkFIFOIDs(messages []*newMessage, s *state.SQSSettings, inBatch bool) error {
+	for _, m := range messages {
+		switch {
+		case m.GroupID == nil && inBatch:
+			return fail(invalidParameter, "each message for a FIFO queue needs a MessageGroupId")
+		case m.GroupID == nil:
+			return fail(missingParameter, "a message for a FIFO queue needs a MessageGroupId")
+		case m.DedupID == nil && !s.GetDeduplicateByContent():
+			return fail(invalidParameter, "the message needs a MessageDeduplicationId, or the queue ContentBasedDeduplication")
+		}
+	}
+	return nil
 }
 
 // attributes returns the attributes for the task of a message.
@@ -82,9 +111,14 @@ func (m *newMessage) attributes() (map[string]*pb.Attribute, error) {
 	return stored, nil
 }
 
-// envelope returns the system attributes of a message, and its deduplication id within the queue.
-func (m *newMessage) envelope(queue, sender string, s *state.SQSSettings) (queues.Envelope, error) {
+// envelope returns the system attributes of a message, and its deduplication id within the queue. traceHeader applies unless it is
+// empty or the message has its own.
+func (m *newMessage) envelope(queue, sender, traceHeader string, s *state.SQSSettings) (queues.Envelope, error) {
 	e := queues.Envelope{System: map[string]string{senderName: sender}}
+	if traceHeader != "" {
+		e.System[traceName] = traceHeader
+	}
+
 	for name, a := range m.MessageSystemAttributes {
 		if name != traceAttribute || a.DataType != "String" || a.StringValue == "" || len(a.StringValue) > maxTraceBytes {
 			return e, fail(invalidParameter, "the only system attribute to send is %s, a String of 1 to %d bytes", traceAttribute, maxTraceBytes)
@@ -98,13 +132,16 @@ func (m *newMessage) envelope(queue, sender string, s *state.SQSSettings) (queue
 	if !queues.IsFIFO(queue) {
 		return e, nil
 	}
-	if e.DedupID = m.DedupID; e.DedupID == "" {
+
+	if m.DedupID != nil {
+		e.DedupID = *m.DedupID
+	} else {
 		e.DedupID = hashOf([]byte(m.MessageBody))
 	}
 
 	e.System[dedupName] = e.DedupID
 	if s.GetDeduplicateInGroup() {
-		e.DedupID = m.GroupID + " " + e.DedupID // unambiguous, because neither id can contain a space
+		e.DedupID = m.groupID() + " " + e.DedupID // unambiguous, because neither id can contain a space
 	}
 	return e, nil
 }
@@ -123,9 +160,10 @@ func (m *newMessage) task(queue string, s *state.SQSSettings) (*pb.NewTask, erro
 	}
 
 	if queues.IsFIFO(queue) {
-		t.Group, t.Delay = m.GroupID, float64(s.GetDelay())
+		t.Group = m.groupID()
+		t.Delay = float64(s.GetDelay())
 	} else {
-		t.FairnessKey = m.GroupID
+		t.FairnessKey = m.groupID()
 	}
 
 	if t.Delay >= *t.ExpiresIn {
@@ -145,7 +183,7 @@ type sendResult struct {
 }
 
 // send enqueues messages in order. It returns a result and an error per message, or a single error if the whole call failed.
-func (c *call) send(ctx context.Context, to *queueRef, messages []*newMessage) (results []sendResult, errs []error, _ error) {
+func (c *call) send(ctx context.Context, to *queueRef, messages []*newMessage, inBatch bool) (results []sendResult, errs []error, _ error) {
 	queue, err := to.name()
 	if err != nil {
 		return nil, nil, err
@@ -155,11 +193,17 @@ func (c *call) send(ctx context.Context, to *queueRef, messages []*newMessage) (
 	errs = make([]error, len(messages))
 	request := &pb.EnqueueBatchRequest{Queue: queue}
 	err = c.withQueue(ctx, pb.Tasks_EnqueueBatch_FullMethodName, queue, request, func(s *state.SQSSettings) error {
+		if queues.IsFIFO(queue) {
+			if err := checkFIFOIDs(messages, s, inBatch); err != nil {
+				return err
+			}
+		}
+
 		var envelopes []queues.Envelope
 		var valid []int
 		for i, m := range messages {
 			t, taskErr := m.task(queue, s)
-			envelope, envelopeErr := m.envelope(queue, access.From(ctx).Name, s)
+			envelope, envelopeErr := m.envelope(queue, access.From(ctx).Name, c.traceHeader, s)
 			if errs[i] = cmp.Or(taskErr, envelopeErr); errs[i] == nil {
 				request.Tasks, envelopes, valid = append(request.Tasks, t), append(envelopes, envelope), append(valid, i)
 			}
@@ -196,7 +240,7 @@ type sendRequest struct {
 }
 
 func (c *call) sendMessage(ctx context.Context, req *sendRequest) (*sendResult, error) {
-	results, errs, err := c.send(ctx, &req.queueRef, []*newMessage{&req.newMessage})
+	results, errs, err := c.send(ctx, &req.queueRef, []*newMessage{&req.newMessage}, false)
 	if err != nil {
 		return nil, err
 	}
@@ -220,7 +264,7 @@ func (c *call) sendMessageBatch(ctx context.Context, to *queueRef, entries []sen
 		return nil, fail(batchTooLong, "the messages of the batch have %d bytes, the maximum is %d", size, maxBatchBytes)
 	}
 
-	results, errs, err := c.send(ctx, to, messages)
+	results, errs, err := c.send(ctx, to, messages, true)
 	if err != nil {
 		return nil, err
 	}

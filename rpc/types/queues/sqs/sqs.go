@@ -58,6 +58,8 @@ type call struct {
 	engine *queues.Engine
 	// base and region are how the client addresses the cluster. They are used for URLs and ARNs in responses.
 	base, region string
+	// traceHeader is the request's X-Ray trace header, or empty.
+	traceHeader string
 }
 
 // action decodes the body of a request, executes it and returns the response.
@@ -76,6 +78,12 @@ func (c *call) action(name string) action {
 		return decoding(c.getQueueAttributes)
 	case "SetQueueAttributes":
 		return decoding(c.setQueueAttributes)
+	case "TagQueue":
+		return decoding(c.tagQueue)
+	case "UntagQueue":
+		return decoding(c.untagQueue)
+	case "ListQueueTags":
+		return decoding(c.listQueueTags)
 	case "PurgeQueue":
 		return decoding(c.purgeQueue)
 	case "DeleteQueue":
@@ -144,7 +152,7 @@ func serveHTTP(local serve.Local, w http.ResponseWriter, r *http.Request) error 
 		return fail(unsupportedOperation, "this port speaks only the JSON protocol of SQS: use an AWS SDK from 2024 or later")
 	}
 
-	c := &call{local: local, engine: queues.EngineOf(local), base: "http://" + r.Host, region: regionOf(r)}
+	c := &call{local: local, engine: queues.EngineOf(local), base: "http://" + r.Host, region: regionOf(r), traceHeader: traceHeaderOf(r)}
 	if r.TLS != nil || r.Header.Get("X-Forwarded-Proto") == "https" {
 		c.base = "https://" + r.Host
 	}
@@ -196,8 +204,9 @@ type queueRef struct {
 	QueueURL string `json:"QueueUrl"`
 }
 
-// queueURLPrefix matches the part of a queue URL before the queue name: through the account id or, if there is none, through the host.
-var queueURLPrefix = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/`)
+// queueURLPrefix matches the part of a queue URL before the queue name: through the account id or, if there is none, through the host
+// and the segment "queue" that ElasticMQ puts after it.
+var queueURLPrefix = regexp.MustCompile(`^(.*?/)??\d{12}/|^\w+://[^/]*/(queue/)?`)
 
 // name returns the name of the queue. The host and the account are ignored, so a URL issued by any node, or by AWS, works.
 func (q *queueRef) name() (string, error) {
@@ -205,7 +214,7 @@ func (q *queueRef) name() (string, error) {
 		return "", fail(missingParameter, "the request needs the parameter QueueUrl")
 	}
 
-	name, err := url.PathUnescape(q.QueueURL[len(queueURLPrefix.FindString(q.QueueURL)):])
+	name, err := url.PathUnescape(strings.TrimPrefix(q.QueueURL, queueURLPrefix.FindString(q.QueueURL)))
 	if err != nil || queues.CheckName("queue", name) != nil {
 		return "", fail(queueDoesNotExist, "the QueueUrl does not end with the name of a queue")
 	}

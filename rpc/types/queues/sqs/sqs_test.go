@@ -150,12 +150,14 @@ func TestUnsupportedOrInvalidRequestsReturnSpecificErrors(t *testing.T) {
 		n.mustDo("CreateQueue", `"QueueName": "f.fifo", "Attributes": {"FifoQueue": "true"}`)
 		const q, entry = `"QueueUrl": "q", `, `{"Id": "a", "MessageBody": "a"}`
 		for _, c := range [][4]string{
-			{"UnsupportedOperation", "TagQueue", "TagQueue", ``},
-			{"UnsupportedOperation", "tags", "CreateQueue", `"QueueName": "t", "tags": {"a": "b"}`},
+			{"UnsupportedOperation", "AddPermission", "AddPermission", ``},
 			{"UnsupportedOperation", "Future", "SendMessage", q + `"MessageBody": "a", "Future": 1`},
-			{"InvalidAttributeName", "KmsMasterKeyId", "CreateQueue", `"QueueName": "t", "Attributes": {"KmsMasterKeyId": "k"}`},
-			{"InvalidAttributeName", "Policy", "GetQueueAttributes", q + `"AttributeNames": ["Policy"]`},
-			{"InvalidAttributeName", "Color", "ReceiveMessage", q + `"MessageSystemAttributeNames": ["Color"]`},
+			{"InvalidAttributeName", "Color", "GetQueueAttributes", q + `"AttributeNames": ["Color"]`},
+			{"InvalidAttributeName", "FIFO", "CreateQueue", `"QueueName": "t", "Attributes": {"FifoThroughputLimit": "perQueue"}`},
+			{"InvalidAttributeValue", "FifoQueue", "SetQueueAttributes", `"QueueUrl": "f.fifo", "Attributes": {"FifoQueue": "false"}`},
+			{"InvalidParameterValue", "MessageGroupId", "SendMessage", q + `"MessageBody": "a", "MessageGroupId": ""`},
+			{"InvalidParameterValue", "MessageGroupId", "SendMessageBatch", `"QueueUrl": "f.fifo", "Entries": [` + entry + `]`},
+			{"InvalidParameterValue", "control", "SendMessage", q + `"MessageBody": "a", "MessageAttributes": {"n": {"DataType": "String", "StringValue": "\b"}}`},
 			{"InvalidAttributeValue", "262144", "SetQueueAttributes", q + `"Attributes": {"MaximumMessageSize": "262145"}`},
 			{"InvalidParameterValue", "FifoQueue", "CreateQueue", `"QueueName": "t.fifo"`},
 			{"InvalidParameterValue", "MaxNumberOfMessages", "ReceiveMessage", q + `"MaxNumberOfMessages": 11`},
@@ -255,11 +257,15 @@ func TestKeepSQSPreservesFirstSettings(t *testing.T) {
 
 func TestQueueNameIsURLPathAfterAccountID(t *testing.T) {
 	for url, want := range map[string]string{
-		"https://sqs.example.com/123456789012/t/orders": "t/orders",
-		"http://proxy/sqs/000000000000/t%2Forders":      "t/orders",
-		"000000000000/123456789012/orders":              "123456789012/orders",
-		"http://localhost:9324/orders":                  "orders",
-		"t/orders":                                      "t/orders",
+		"https://sqs.example.com/123456789012/t/orders":             "t/orders",
+		"http://proxy/sqs/000000000000/t%2Forders":                  "t/orders",
+		"000000000000/123456789012/orders":                          "123456789012/orders",
+		"http://localhost:9324/orders":                              "orders",
+		"http://localhost:9324/queue/orders":                        "orders",
+		"http://localhost:4566/queue/eu-west-1/000000000000/orders": "orders",
+		"http://localhost:9324/000000000000/queue/orders":           "queue/orders",
+		"http://localhost:9324/queue":                               "queue",
+		"t/orders":                                                  "t/orders",
 	} {
 		if got, err := (&queueRef{url}).name(); got != want {
 			t.Errorf("%s: got %q, %v, want %q", url, got, err, want)

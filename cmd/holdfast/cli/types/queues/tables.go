@@ -80,6 +80,10 @@ func queueTable(q *pb.Queue) *cli.Table {
 		t.Add("dead-letter queue", sqs.GetDeadLetterQueue())
 	}
 
+	for _, key := range slices.Sorted(maps.Keys(s.GetTags())) {
+		t.Add("tag", key+"="+s.Tags[key])
+	}
+
 	if n := s.GetMaxTasks(); n > 0 {
 		addRow(t, "max tasks", n)
 	}
