@@ -80,6 +80,17 @@ func (s *workerOutput) count(line string) int {
 	return s.lines[line]
 }
 
+// await waits until a worker has printed a line.
+func (s *workerOutput) await(t *testing.T, line string) {
+	t.Helper()
+	eventually(t, "wait for "+line, func() error {
+		if s.count(line) == 0 {
+			return errors.New("no worker has printed it")
+		}
+		return nil
+	})
+}
+
 // startAndRecord runs a program until the test ends, records its output lines, and returns its standard input.
 func (s *workerOutput) startAndRecord(t *testing.T, dir string, args ...string) io.Writer {
 	cmd := exec.CommandContext(t.Context(), args[0], args[1:]...)
@@ -226,20 +237,89 @@ func TestSQSExamplesAndErrorTypes(t *testing.T) {
 	s.startAndRecord(t, python, "celery", "--quiet", "-A", "tasks", "worker", "--concurrency", "1", "--", "worker.redirect_stdouts=false")
 
 	for _, name := range []string{"ann", "bob", "eve"} {
-		eventually(t, "welcome "+name, func() error {
-			if s.count("welcome, "+name) == 0 {
-				return errors.New("no worker has done it")
-			}
-			return nil
-		})
+		s.await(t, "welcome, "+name)
 	}
 
 	_, err := client.GetQueueUrl(t.Context(), &sqs.GetQueueUrlInput{QueueName: aws.String("missing")})
 	if missing, ok := errors.AsType[*types.QueueDoesNotExist](err); !ok || missing.ErrorCode() != "AWS.SimpleQueueService.NonExistentQueue" {
 		t.Errorf("GetQueueUrl(missing) = %v, want QueueDoesNotExist with the legacy error code", err)
 	}
-	_, err = client.ListQueueTags(t.Context(), &sqs.ListQueueTagsInput{QueueUrl: aws.String("mail")})
+	_, err = client.RemovePermission(t.Context(), &sqs.RemovePermissionInput{QueueUrl: aws.String("mail"), Label: aws.String("all")})
 	if !errors.As(err, new(*types.UnsupportedOperation)) {
-		t.Errorf("ListQueueTags() = %v, want UnsupportedOperation", err)
+		t.Errorf("RemovePermission() = %v, want UnsupportedOperation", err)
+	}
+}
+
+func TestSQSWorkersSurviveFailingMessages(t *testing.T) {
+	useCeleryEnv(t)
+	dir := npmInstall(t, "../../../examples/queues/node")
+	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
+	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
+
+	useQueue := func(t *testing.T, name string) *string {
+		queue, err := client.CreateQueue(t.Context(), &sqs.CreateQueueInput{QueueName: &name, Attributes: map[string]string{"VisibilityTimeout": "1"}})
+		must(t, err)
+		t.Setenv("QUEUE_URL", *queue.QueueUrl)
+		return queue.QueueUrl
+	}
+
+	// Celery applies its backoff with ChangeMessageVisibility, and exits if that call fails.
+	t.Run("Celery backs off after the visibility timeout has expired", func(t *testing.T) {
+		useQueue(t, "celery")
+		run(t, dir, "python", "backoff.py")
+
+		s := &workerOutput{lines: map[string]int{}}
+		s.startAndRecord(t, dir, "celery", "--quiet", "-A", "backoff", "worker", "--concurrency", "1", "--prefetch-multiplier", "1", "--without-gossip", "--without-mingle")
+		s.await(t, "done slow")
+	})
+
+	t.Run("sqs-consumer gets past a message that it always returns", func(t *testing.T) {
+		url := useQueue(t, "poisoned")
+		good := []string{"a", "b", "c", "d", "e"}
+		for _, body := range append([]string{"poison"}, good...) {
+			_, err := client.SendMessage(t.Context(), &sqs.SendMessageInput{QueueUrl: url, MessageBody: &body})
+			must(t, err)
+		}
+
+		s := &workerOutput{lines: map[string]int{}}
+		s.startAndRecord(t, dir, "node", "poison.mjs")
+		for _, body := range good {
+			s.await(t, "done "+body)
+		}
+	})
+}
+
+// The AWS provider is too large to install for every run, so this test is skipped even with HOLDFAST_REQUIRE_TOOLS.
+func TestTerraformExampleIsCreatedUpdatedAndDestroyed(t *testing.T) {
+	plugins := os.Getenv("HOLDFAST_TOFU_PLUGINS")
+	if plugins == "" {
+		t.Skip("set HOLDFAST_TOFU_PLUGINS to a directory with the AWS provider, as `tofu providers mirror` writes it")
+	}
+
+	testenv.RequireBinary(t, "tofu")
+	dir := t.TempDir()
+	must(t, os.CopyFS(dir, os.DirFS("../../../examples/queues/terraform")))
+	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
+	run(t, dir, "tofu", "init", "-plugin-dir", plugins)
+
+	for _, team := range []string{"shop", "billing"} {
+		t.Setenv("TF_VAR_team", team)
+		run(t, dir, "tofu", "apply", "-auto-approve")
+		run(t, dir, "tofu", "plan", "-detailed-exitcode") // fails if it plans a change
+
+		tags, err := client.ListQueueTags(t.Context(), &sqs.ListQueueTagsInput{QueueUrl: aws.String("orders.fifo")})
+		must(t, err)
+		if tags.Tags["team"] != team {
+			t.Errorf("got the tags %v, want the team %s", tags.Tags, team)
+		}
+
+		t.Setenv("TF_VAR_max_receives", "9") // so that the second round also changes attributes
+	}
+
+	run(t, dir, "tofu", "destroy", "-auto-approve")
+	left, err := client.ListQueues(t.Context(), &sqs.ListQueuesInput{})
+	must(t, err)
+	if len(left.QueueUrls) > 0 {
+		t.Errorf("got the queues %v after tofu destroy, want none", left.QueueUrls)
 	}
 }
