@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
-	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -24,7 +23,8 @@ type badValue struct {
 	alwaysInvalid bool
 }
 
-const hugeSize = fsm.MaxFrameBytes + 1 // bytes; more than fits into a frame
+// hugeSize is more bytes than any field may have. It still fits into a frame, so that each field must enforce a limit of its own.
+const hugeSize = 300_000
 
 var (
 	huge     = strings.Repeat("x", hugeSize)
