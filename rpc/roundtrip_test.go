@@ -50,7 +50,7 @@ func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 		"Retention": "partitions",
 		"Schedule":  "next_run_at, last_run_at, updated_at, restored, author, skipped_runs, last_skipped_at",
 		"Queue": "depth, backlog, ready_by_priority, oldest_ready_seconds, types, totals, rates, wait_seconds, run_seconds, " +
-			"restored, job_ids, bytes, outbox",
+			"restored, job_ids, bytes, outbox, largest_fairness_keys",
 		"SessionPolicy": "revision, updated_at",
 		"Webhook":       "backlog, error, author, paused, delivery",
 		"Receiver":      "backlog, delivered, dropped, last_error, last_error_at, missing_shards, author, paused, delivery",

@@ -73,7 +73,7 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 			_, err := s.UpdateAttributes(ctx, id, many, nil)
 			return err
 		}},
-		"remove attributes": {245760, func() error {
+		"remove attributes": {409600, func() error {
 			_, err := s.UpdateAttributes(ctx, id, nil, &sessions.UpdateAttributesOptions{Remove: []string{large}})
 			return err
 		}},
@@ -100,7 +100,7 @@ func TestTooLargeValuesAreRejectedByTheSDK(t *testing.T) {
 		"save": {65280, func() error {
 			return s.PutSaved(ctx, sessions.KeyOf("x"), []byte(large), time.Now().Add(time.Minute))
 		}},
-		"policies of a limit": {245760, func() error {
+		"policies of a limit": {409600, func() error {
 			_, err := c.Limits().Check(ctx, limits.Request{Client: "x", Policies: []string{large}})
 			return err
 		}},

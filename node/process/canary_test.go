@@ -122,6 +122,10 @@ var publicMetricFields = strings.Fields(`database groups match metric priority u
 
 var publicSuggestFields = strings.Fields(`index language prefix text`)
 
+// publicFullNames are single fields that hold a keyword or the names of settings.
+var publicFullNames = strings.Fields(`holdfast.v1.AssignClientsRequest.field holdfast.v1.Assignment.field
+	holdfast.queues.v1.ConfigureRequest.remove_tags holdfast.notifications.v1.Content.language`)
+
 // publicScopes are fields that hold the resource names to which grants refer, like the field queue.
 var publicScopes = strings.Fields(`dead_letter_queue namespace`)
 
@@ -143,10 +147,10 @@ func isPublic(f protoreflect.FieldDescriptor) bool {
 	if f.ParentFile().Package() == "holdfast.metrics.v1" && slices.Contains(publicMetricFields, name) {
 		return true
 	}
-	if slices.Contains(publicScopes, name) {
+	if slices.Contains(publicFullNames, string(f.FullName())) || slices.Contains(publicScopes, name) {
 		return true
 	}
-	return slices.Contains(publicFields, name) || f.FullName() == "holdfast.notifications.v1.Content.language"
+	return slices.Contains(publicFields, name)
 }
 
 // fillWithCanaries sets every non-public string field and every bytes field of m to the canary, down to the given depth.

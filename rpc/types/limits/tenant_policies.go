@@ -71,7 +71,7 @@ func (s *policies) authorizePolicy(ctx context.Context, role access.Role, idOrNa
 }
 
 // authorizePolicyAndClients returns a permission error unless granted covers the policy and all clients assigned to it. The
-// hash of an API key does not show whose key it is, so it belongs to whoever the policy belongs to.
+// hash of an API key does not show whose key it is, so the policy's owner may change its assignment.
 func (s *policies) authorizePolicyAndClients(granted tenant.Names, p *catalog.Policy) error {
 	if err := granted.Allow(p.Name); err != nil || granted.All() {
 		return err

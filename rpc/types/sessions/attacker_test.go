@@ -56,7 +56,7 @@ func (c *testCluster) randomHistory(t *testing.T, seed uint64) []*pb.SessionToke
 	return issued
 }
 
-// Whoever holds an earlier token of a session can always revoke the session, and can never use it.
+// An attacker with an earlier token of a session can always revoke the session, and can never use it.
 func TestAttackerWithAnyEarlierToken(t *testing.T) {
 	attacks := []struct {
 		name   string
