@@ -159,7 +159,7 @@ func (s *policies) hashPlainKeys(ctx context.Context, _ uint32, _ serve.Replica)
 func (s *policies) hashKeysSince(ctx context.Context, since uint64) (revision uint64, _ error) {
 	view := s.node.CatalogView()
 	numbers, revision, err := catalog.PoliciesWithPlainKeys(catalog.View(view), since)
-	view.Close()
+	_ = view.Close()
 	if err != nil {
 		return 0, err
 	}
