@@ -1,6 +1,7 @@
 package sessions
 
 import (
+	"strings"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -73,6 +74,43 @@ func TestDeviceBinding(t *testing.T) {
 			t.Errorf("%s: got reason %q, want %q", name, got, tt.want)
 		}
 	}
+}
+
+func TestReuseIsDetectedOutsideBinding(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		c := newTestCluster(t, nil)
+		defer c.Close()
+
+		const home, away = "192.0.2.7", "203.0.113.9"
+		for _, isRotation := range []bool{false, true} {
+			first := c.login("alice", func(req *pb.CreateSessionRequest) {
+				req.RememberMe = true
+				req.Ip = home
+				req.IpBinding = "exact"
+			})
+			second, err := c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: first.GetRefreshToken(), Ip: home})
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			expect := func(refreshToken, reason, ended string) {
+				t.Helper()
+				if isRotation {
+					_, err = c.Rotate(t.Context(), &pb.RotateSessionRequest{Token: second.Token, RefreshToken: refreshToken, Ip: away})
+				} else {
+					_, err = c.Refresh(t.Context(), &pb.RefreshSessionRequest{RefreshToken: refreshToken, Ip: away})
+				}
+				if got := c.get(first.SessionId).Ended; err == nil || !strings.Contains(err.Error(), reason) || got != ended {
+					t.Errorf("rotation %v: got %v and ended %q, want %s and %q", isRotation, err, got, reason, ended)
+				}
+			}
+
+			expect(first.GetRefreshToken(), "ip_mismatch", "") // in its grace period
+			time.Sleep(time.Minute)
+			expect(second.GetRefreshToken(), "ip_mismatch", "")
+			expect(first.GetRefreshToken(), "refresh_reuse", "refresh_reuse")
+		}
+	})
 }
 
 func TestRiskSignalTriggersPolicyAction(t *testing.T) {

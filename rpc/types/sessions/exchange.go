@@ -110,7 +110,7 @@ func (s *service) planRefresh(req *pb.RefreshSessionRequest, who serve.RequestId
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Family.Hash(), Family: true}
-	return s.planExchange(who, token, p, false, func(k sessions.Key, _ []byte) serve.Step {
+	return s.planExchange(who, token, &old, p, false, func(k sessions.Key, _ []byte) serve.Step {
 		t := successorsOf(&old)
 		t.family = old.Family
 		t.hasRefresh = true
@@ -135,9 +135,10 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 		return serve.Step{}, rejectToken(tokenReason(err))
 	}
 
-	var oldRefresh sessiontoken.Token
+	var oldRefresh *sessiontoken.Token
 	if req.RefreshToken != "" {
-		if oldRefresh, err = sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag()); err != nil {
+		oldRefresh = new(sessiontoken.Token)
+		if *oldRefresh, err = sessiontoken.Parse(req.RefreshToken, sessiontoken.Refresh, s.acceptedTag()); err != nil {
 			return serve.Step{}, rejectToken(tokenReason(err))
 		}
 		if oldRefresh.Session != old.Session {
@@ -151,7 +152,7 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 	}
 
 	token := sessions.ValidateRequest{Session: keyOf(old.Session), Token: old.Secret.Hash()}
-	return s.planExchange(who, token, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
+	return s.planExchange(who, token, oldRefresh, p, req.StepUpDone, func(k sessions.Key, newProfile []byte) serve.Step {
 		t := successorsOf(&old)
 		cmd := sessions.RotateRequest{
 			Session: k, Token: old.Secret.Hash(), Access: t.access.Hash(), StepUpDone: req.StepUpDone,
@@ -180,9 +181,9 @@ func (s *service) planRotate(req *pb.RotateSessionRequest, who serve.RequestIden
 
 // planExchange plans a token exchange. It first checks the client's address and device p against the session's bindings and risk
 // policy; if p is empty, it just calls planWrite. If stepUpDone is set, the user has reauthenticated, and plan receives the
-// encrypted profile updated with p.
-func (s *service) planExchange(who serve.RequestIdentity, token sessions.ValidateRequest, p *presentation, stepUpDone bool,
-	plan func(k sessions.Key, newProfile []byte) serve.Step,
+// encrypted profile updated with p. refresh is the request's refresh token, or nil.
+func (s *service) planExchange(who serve.RequestIdentity, token sessions.ValidateRequest, refresh *sessiontoken.Token, p *presentation,
+	stepUpDone bool, plan func(k sessions.Key, newProfile []byte) serve.Step,
 ) serve.Step {
 	if !p.ip.IsValid() && p.hash == 0 {
 		return s.planWrite(who, token.Session, func(k sessions.Key) serve.Step { return plan(k, nil) })
@@ -195,6 +196,9 @@ func (s *service) planExchange(who serve.RequestIdentity, token sessions.Validat
 		}
 
 		newProfile, err := s.checkPresentation(ctx, &token, p, stepUpDone)
+		if err != nil && refresh != nil && serve.KindOf(err) == serve.TokenRejected {
+			return nil, cmp.Or(s.detectReuse(ctx, token.Session, refresh), err)
+		}
 		if err != nil && mayBeRetry && serve.KindOf(err) != serve.TokenRejected {
 			return nil, fmt.Errorf("%w: read the session: %w", fsm.ErrOutcomeUnknown, err)
 		}
@@ -203,6 +207,36 @@ func (s *service) planExchange(who serve.RequestIdentity, token sessions.Validat
 		}
 		return serve.Run(serve.WithIdentity(ctx, who), s.node, plan(token.Session, newProfile), sessions.TypeID)
 	}}
+}
+
+// detectReuse revokes session k and returns an error if refresh is being reused. It is for requests that are rejected before their
+// command runs: a stolen token is most likely to be presented from outside the session's bindings.
+func (s *service) detectReuse(ctx context.Context, k sessions.Key, refresh *sessiontoken.Token) error {
+	root := s.rootOf(refresh)
+	if root == (sessions.Hash{}) {
+		return nil
+	}
+
+	// A rotation checks its refresh token first, and with a random access token it can have no other effect.
+	random := secret()
+	cmd := sessions.RotateRequest{
+		Session: k, Token: random.Hash(), Family: random.Hash(), Root: root, OldFamily: refresh.Family.Hash(), OldRefresh: refresh.Secret.Hash(),
+	}
+
+	// The command has no identity, so that it does not use up the idempotency key of the rejected request.
+	body, err := s.do(ctx, k.User.Slot(), call(sessions.OpRotate, &cmd))
+	if err != nil {
+		return err
+	}
+
+	var result sessions.RefreshResult
+	if err := result.Decode(body); err != nil {
+		return err
+	}
+	if result.Verdict == sessions.ReusedToken {
+		return rejectToken(verdictReasons[result.Verdict])
+	}
+	return nil
 }
 
 // checkPresentation checks p, the client's address and device, against the session's bindings and risk policy. After a step-up
