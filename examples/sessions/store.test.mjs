@@ -25,6 +25,11 @@ async function serve(t, storeOptions = {}, cookie = {}) {
     })
     .get("/read", (request, response) => response.json(request.session.visits ?? 0))
     .get("/visit", (request, response) => response.json((request.session.visits = (request.session.visits ?? 0) + 1)))
+    .get("/user", (request, response) => response.json(request.session.userId ?? null))
+    .get("/regenerate", (request, response, next) => {
+      const userId = request.query.user ?? request.session.userId;
+      request.session.regenerate((error) => (error ? next(error) : response.json((request.session.userId = userId) ?? null)));
+    })
     .get("/logout", (request, response, next) => request.session.destroy((error) => (error ? next(error) : response.json(0))));
   const server = createServer(app).listen(0, "127.0.0.1");
   t.after(() => server.close().closeAllConnections());
@@ -61,6 +66,31 @@ test("a request from before a logout does not bring the session back", async (t)
   gate.emit("open");
   assert.equal(await slow, 2);
   assert.equal(await get(url + "/read"), 0);
+});
+
+test("a logout with a replaced cookie logs out its successors", async (t) => {
+  const { url, gate } = await serve(t);
+  const send = (path, cookie = "") => fetch(url + path, { headers: { cookie } });
+  const cookieOf = async (response) => {
+    await (await response).text(); // the session is saved before the body ends
+    return (await response).headers.get("set-cookie").split(";")[0];
+  };
+  const userOf = async (cookie) => (await send("/user", cookie)).json();
+
+  const visitor = await cookieOf(send("/visit"));
+  const owner = await cookieOf(send("/regenerate?user=ann", visitor));
+  const thief = await cookieOf(send("/regenerate", owner));
+  await send("/logout", visitor);
+  await (await send("/visit", owner)).text();
+  assert.equal(await userOf(owner), null);
+  assert.equal(await userOf(thief), "ann");
+
+  const slow = cookieOf(send("/regenerate?slow=1", thief));
+  await once(gate, "began");
+  await send("/logout", owner);
+  assert.equal(await userOf(thief), null);
+  gate.emit("open");
+  assert.equal(await userOf(await slow), null);
 });
 
 test("a request that changes nothing does not undo the change of another", async (t) => {

@@ -88,7 +88,7 @@ type Store struct {
 	opts   Options
 	cookie gorilla.Options
 	codecs []securecookie.Codec
-	store  webstore.Store
+	store  *webstore.Store
 }
 
 var _ gorilla.Store = (*Store)(nil)
@@ -122,12 +122,13 @@ func New(service Sessions, keyPairs [][]byte, opts *Options) *Store {
 		}
 	}
 
-	store := webstore.Store{
-		Saved:     service,
-		Space:     space.New("gorilla", o.Namespace),
-		UserSpace: space.New("gorilla users", o.Namespace),
-		Logins:    new(singleflight.Group),
-		MaxStale:  o.MaxStale,
+	store := &webstore.Store{
+		Saved:         service,
+		Space:         space.New("gorilla", o.Namespace),
+		UserSpace:     space.New("gorilla users", o.Namespace),
+		ReplacedSpace: space.New("gorilla replaced", o.Namespace),
+		Logins:        new(singleflight.Group),
+		MaxStale:      o.MaxStale,
 	}
 	if o.UserKey != nil {
 		store.Users = service
@@ -153,17 +154,26 @@ func (s *Store) New(r *http.Request, name string) (*gorilla.Session, error) {
 		return session, err
 	}
 
-	data, found, err := s.store.Find(r.Context(), token(name, id))
-	if err != nil || !found {
+	loaded, err := s.store.Find(r.Context(), token(name, id))
+	if err != nil || loaded == nil {
 		return session, err
 	}
 
-	if err := s.opts.Serializer.Deserialize(data, &session.Values); err != nil {
+	if loaded.Replaced { // keep the id, so that saving the session does not overwrite the cookie of its successor
+		session.ID = id
+		*originOf(r, session) = loaded.Origin
+		return session, nil
+	}
+
+	if err := s.opts.Serializer.Deserialize(loaded.Data, &session.Values); err != nil {
 		return session, fmt.Errorf("%w: decode the values of session %q: %w", client.ErrInvalid, name, err)
 	}
 
 	session.ID = id
 	session.IsNew = false
+	if loaded.Origin != "" {
+		*originOf(r, session) = loaded.Origin
+	}
 	return session, nil
 }
 
@@ -192,15 +202,24 @@ func isKeyConfigError(err error) bool {
 // different names are independent.
 func token(name, id string) string { return name + ":" + id }
 
-// Renew saves a session under a new id and ends the old one. Call it instead of Save when a user logs in, to prevent session
-// fixation.
+// Renew saves a session under a new id and invalidates the old one. Call it instead of Save when a user logs in, to prevent session
+// fixation, and when the user's privileges change.
 //
-// Call it only after the user has authenticated: unlike Save, it succeeds even for a session that has ended since it was
-// loaded.
+// If the session belongs to the same user as before (see [Options.UserKey]), the old cookie can still log it out, and Renew treats a
+// session that has ended since it was loaded as Save does.
 func (s *Store) Renew(r *http.Request, w http.ResponseWriter, session *gorilla.Session) error {
-	if err := s.end(r, session); err != nil {
-		return err
+	if session.ID == "" || session.Options.MaxAge < 0 {
+		if err := s.end(r, session); err != nil {
+			return err
+		}
+		return s.Save(r, w, session)
 	}
+
+	if err := s.store.Replace(r.Context(), token(session.Name(), session.ID)); err != nil {
+		return fmt.Errorf("gorillastore: renew session %q: %w", session.Name(), err)
+	}
+
+	session.ID = ""
 	return s.Save(r, w, session)
 }
 
@@ -230,6 +249,7 @@ func (s *Store) end(r *http.Request, session *gorilla.Session) error {
 	}
 
 	session.ID = ""
+	*originOf(r, session) = ""
 	return nil
 }
 
@@ -272,16 +292,21 @@ func (s *Store) Save(r *http.Request, w http.ResponseWriter, session *gorilla.Se
 
 // login describes the login of the session's user. It has no UserID if the session belongs to no user.
 func (s *Store) login(r *http.Request, session *gorilla.Session, age time.Duration) webstore.Login {
-	user := webstore.UserID(session.Values[s.opts.UserKey])
-	if s.store.Users == nil || user == "" {
+	if s.store.Users == nil {
 		return webstore.Login{}
+	}
+
+	origin := *originOf(r, session)
+	user := webstore.UserID(session.Values[s.opts.UserKey])
+	if user == "" {
+		return webstore.Login{Origin: origin}
 	}
 
 	opts := sessions.CreateOptions{Service: s.opts.Namespace, IdleTimeout: webstore.Timeout(age), AbsoluteTimeout: webstore.MaxTimeout}
 	if s.opts.Describe != nil {
 		s.opts.Describe(r, &opts)
 	}
-	return webstore.Login{UserID: user, Options: opts}
+	return webstore.Login{UserID: user, Options: opts, Origin: origin}
 }
 
 // setCookie sets the session's cookie. It also disables caching of the response, so that a cache does not give the

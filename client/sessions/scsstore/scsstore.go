@@ -7,7 +7,8 @@
 // request. With most stores, a request that started before a logout and ends after it therefore restores the session.
 // This store rejects that save, and the response has no cookie.
 //
-// [Options.UserKey] links sessions to users, who can then be logged out everywhere.
+// [Options.UserKey] links sessions to users, who can then be logged out everywhere. RenewToken keeps a user's session, so
+// a thief cannot escape a logout by renewing a stolen token.
 //
 // The cluster stores only the SHA-256 of a token. Do not set scs.SessionManager.HashTokenInStore.
 package scsstore
@@ -99,10 +100,11 @@ func New(service Sessions, opts *Options) *Store {
 	}
 
 	s.store = webstore.Store{
-		Saved:     service,
-		UserSpace: space.New("scs users", s.opts.Namespace),
-		Logins:    new(singleflight.Group),
-		MaxStale:  s.opts.MaxStale,
+		Saved:         service,
+		UserSpace:     space.New("scs users", s.opts.Namespace),
+		ReplacedSpace: space.New("scs replaced", s.opts.Namespace),
+		Logins:        new(singleflight.Group),
+		MaxStale:      s.opts.MaxStale,
 	}
 	if s.opts.Namespace != "" {
 		s.store.Space = space.New("scs", s.opts.Namespace)
@@ -131,7 +133,17 @@ func (s *Store) FindCtx(ctx context.Context, token string) ([]byte, bool, error)
 	if _, isRef := webstore.ParseRef(token); isRef {
 		return nil, false, nil
 	}
-	return s.store.Find(ctx, token)
+
+	session, err := s.store.Find(ctx, token)
+	if err != nil || session == nil {
+		return nil, false, err
+	}
+	if session.Origin == "" {
+		return session.Data, true, nil
+	}
+
+	data, err := s.withOrigin(session)
+	return data, err == nil, err
 }
 
 // CommitCtx implements scs.CtxStore. If the session has ended, the error is a client.ErrConflict; see IgnoreLateCommits.
@@ -142,7 +154,7 @@ func (s *Store) CommitCtx(ctx context.Context, token string, b []byte, expiry ti
 		return s.store.SaveRef(ctx, ref, b, expiry)
 	}
 
-	login, err := s.login(b)
+	login, b, err := s.login(b)
 	if err != nil {
 		return err
 	}
@@ -153,6 +165,9 @@ func (s *Store) CommitCtx(ctx context.Context, token string, b []byte, expiry ti
 func (s *Store) DeleteCtx(ctx context.Context, token string) error {
 	if ref, ok := webstore.ParseRef(token); ok {
 		return s.store.DropRef(ctx, ref)
+	}
+	if isRenewal() {
+		return s.store.Replace(ctx, token)
 	}
 	return s.store.Drop(ctx, token)
 }

@@ -27,20 +27,29 @@ func SessionID(ctx context.Context, manager *scs.SessionManager) (string, error)
 	return s.store.SessionID(ctx, manager.Token(ctx))
 }
 
-// login describes the login of the user in the session data b. It has no UserID if the session belongs to no user.
-func (s *Store) login(b []byte) (webstore.Login, error) {
+// login describes the login of the user in the session data b, and returns the data to store. The login has no UserID if the session
+// belongs to no user.
+func (s *Store) login(b []byte) (login webstore.Login, data []byte, err error) {
 	if s.store.Users == nil {
-		return webstore.Login{}, nil
+		return login, b, nil
 	}
 
 	deadline, values, err := s.manager.Codec.Decode(b)
 	if err != nil {
-		return webstore.Login{}, fmt.Errorf("%w: decode the session data: %w", client.ErrInvalid, err)
+		return login, nil, fmt.Errorf("%w: decode the session data: %w", client.ErrInvalid, err)
 	}
 
-	user := webstore.UserID(values[s.opts.UserKey])
-	if user == "" {
-		return webstore.Login{}, nil
+	if origin, ok := values[originKey].(string); ok {
+		login.Origin = webstore.Origin(origin)
+		delete(values, originKey)
+		if b, err = s.manager.Codec.Encode(deadline, values); err != nil {
+			return login, nil, fmt.Errorf("%w: encode the session data: %w", client.ErrInvalid, err)
+		}
+	}
+
+	login.UserID = webstore.UserID(values[s.opts.UserKey])
+	if login.UserID == "" {
+		return login, b, nil
 	}
 
 	opts := sessions.CreateOptions{
@@ -53,5 +62,6 @@ func (s *Store) login(b []byte) (webstore.Login, error) {
 		s.opts.Describe(values, &opts)
 	}
 
-	return webstore.Login{UserID: user, Options: opts}, nil
+	login.Options = opts
+	return login, b, nil
 }

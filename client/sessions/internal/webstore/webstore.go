@@ -42,6 +42,8 @@ type Users interface {
 type Login struct {
 	UserID  string
 	Options sessions.CreateOptions
+	// Origin is what Find returned to the same request, if anything.
+	Origin Origin
 }
 
 // Store stores the sessions of one application.
@@ -50,28 +52,50 @@ type Store struct {
 	// Space tags the application's anonymous sessions, and UserSpace tags those that belong to users. The data of a user's session
 	// is encrypted, and the separate tag makes older SDK versions, which cannot decrypt it, ignore the session.
 	Space, UserSpace space.Space
+	// ReplacedSpace tags the records of replaced tokens.
+	ReplacedSpace space.Space
 	// Users manages the user sessions. It is nil if the application does not link its sessions to users.
 	Users Users
 	// Logins deduplicates concurrent logins, keyed by token and user id.
 	Logins *singleflight.Group
 	// MaxStale is used for validations of users' sessions; see sessions.ValidateOptions.
 	MaxStale time.Duration
+
+	renewals renewals
 }
 
-// Find returns the data of a session. It returns false if there is no such session or it has ended.
-func (s *Store) Find(ctx context.Context, token string) (data []byte, found bool, err error) {
+// Session is a session that a request has loaded.
+type Session struct {
+	Data   []byte
+	Origin Origin
+	// Replaced means that the token was replaced within the grace period. The session has no data and cannot be saved, but Drop ends it.
+	Replaced bool
+}
+
+// Find returns a session, or nil if there is no such session or it has ended. A token that was replaced before the grace period
+// ends its user's session.
+func (s *Store) Find(ctx context.Context, token string) (*Session, error) {
 	data, l, found, err := s.find(ctx, token)
-	if err != nil || !found || l == nil {
-		return data, found, err
+	switch {
+	case err != nil:
+		return nil, err
+	case !found && s.Users == nil:
+		return nil, nil
+	case !found:
+		return s.loadReplaced(ctx, token)
+	case l == nil:
+		return &Session{Data: data}, nil
 	}
 
 	user, err := s.validate(ctx, token, l)
 	if err != nil || user == nil {
-		return nil, false, err
+		return nil, err
 	}
 
-	data, err = user.key.decrypt(data)
-	return data, err == nil, err
+	if data, err = user.key.decrypt(data); err != nil {
+		return nil, err
+	}
+	return &Session{Data: data, Origin: s.renewals.encode(origin{Token: token, Link: l.pack(nil)})}, nil
 }
 
 // find returns a saved session. The link is nil if the session belongs to no user. Otherwise, the data is encrypted.
@@ -131,7 +155,11 @@ func (s *Store) Save(ctx context.Context, token string, data []byte, expires tim
 		return s.Saved.PutSaved(ctx, key, s.Space.Pack(data), expires)
 	}
 
-	u, _, err := s.currentUser(ctx, token)
+	u, found, err := s.currentUser(ctx, token)
+	if err == nil && !found && login.Origin != "" {
+		u, err = s.renew(ctx, token, login)
+	}
+
 	switch {
 	case err != nil:
 		return err
@@ -195,10 +223,13 @@ func (s *Store) assignToUser(ctx context.Context, token string, data []byte, exp
 	return u, true, nil
 }
 
-// Drop deletes a saved session and logs out its user session, if any. A missing session is not an error.
+// Drop deletes a saved session and logs out its user session, if any, even if the token was replaced. A missing session is not an error.
 func (s *Store) Drop(ctx context.Context, token string) error {
 	if s.Users != nil {
-		_, l, _, err := s.find(ctx, token)
+		_, l, found, err := s.find(ctx, token)
+		if err == nil && !found {
+			l, _, err = s.findReplaced(ctx, token)
+		}
 		if err == nil && l != nil {
 			err = s.logout(ctx, token, l)
 		}

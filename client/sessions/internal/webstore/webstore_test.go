@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	"golang.org/x/sync/singleflight"
@@ -120,7 +121,7 @@ func newFixture(t *testing.T) *fixture {
 	w := &fixture{t: t, saved: &savedSessions{rows: make(map[sessions.SavedKey][]byte)}, users: new(userSessions)}
 	w.Store = &Store{
 		Saved: w.saved, Users: w.users, Space: space.New("test", "shop"), UserSpace: space.New("test users", "shop"),
-		Logins: new(singleflight.Group),
+		ReplacedSpace: space.New("test replaced", "shop"), Logins: new(singleflight.Group),
 	}
 	return w
 }
@@ -136,9 +137,9 @@ func (w *fixture) save(token, data, user string) {
 // of all active sessions.
 func (w *fixture) expect(token, want, users string) {
 	w.t.Helper()
-	data, found, err := w.Find(w.t.Context(), token)
-	if err != nil || string(data) != want || found != (want != "") {
-		w.t.Errorf("session %s: got %q, %v, %v; want %q", token, data, found, err, want)
+	session, err := w.Find(w.t.Context(), token)
+	if err != nil || (session != nil) != (want != "") || (session != nil && string(session.Data) != want) {
+		w.t.Errorf("session %s: got %+v, %v; want %q", token, session, err, want)
 	}
 
 	if got := w.users.active(); got != users {
@@ -215,6 +216,45 @@ func TestDropEndsUserSession(t *testing.T) {
 	}
 }
 
+func TestReplacedTokenEndsSessionAfterGracePeriod(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		w.save("old", "data", "alice")
+		loaded, err := w.Find(t.Context(), "old")
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		login := Login{UserID: "alice", Origin: loaded.Origin}
+		if err := errors.Join(w.Replace(t.Context(), "old"), w.Save(t.Context(), "new", loaded.Data, time.Now(), login)); err != nil {
+			t.Fatal(err)
+		}
+
+		if concurrent, err := w.Find(t.Context(), "old"); err != nil || !concurrent.Replaced || concurrent.Data != nil {
+			t.Errorf("within the grace period: got %+v, %v; want a session without data", concurrent, err)
+		}
+
+		time.Sleep(2 * renewalTimeout)
+		w.expect("new", "data", "alice ")
+		w.expect("old", "", "")
+		w.expect("new", "", "")
+	})
+}
+
+func TestAbandonedRenewalIsLogout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := newFixture(t)
+		w.save("old", "data", "alice")
+		if err := w.Replace(t.Context(), "old"); err != nil {
+			t.Fatal(err)
+		}
+
+		time.Sleep(2 * renewalTimeout)
+		synctest.Wait()
+		w.expect("other", "", "")
+	})
+}
+
 func TestFailedSaveLeavesNoUserSession(t *testing.T) {
 	w := newFixture(t)
 	w.saved.failSaves = true
@@ -237,8 +277,8 @@ func TestSavedSessionsOfUsersAreEncrypted(t *testing.T) {
 	}
 
 	w.Users = nil
-	if data, found, err := w.Find(t.Context(), "one"); err != nil || found {
-		t.Errorf("a Store without Users returns %q, %v", data, err)
+	if session, err := w.Find(t.Context(), "one"); err != nil || session != nil {
+		t.Errorf("a Store without Users returns %+v, %v", session, err)
 	}
 }
 
