@@ -296,6 +296,8 @@ func (q *queue) checkMessage(t *state.Task) error {
 		return errors.New("a task whose body was dropped must be finished and have no body")
 	case t.MovedTo != 0 && (!t.BodyDropped || t.Moving):
 		return errors.New("a message that has moved is still in its old queue")
+	case t.Moving && (t.UniqueKey != "" || t.ExpiresAt != 0):
+		return errors.New("a task with a unique key or a deadline must stay in its queue")
 	case t.RetainedFrom != 0 && t.ExpiresAt != 0:
 		return errors.New("a message has both a retention period and a deadline")
 	case t.Position == 0:

@@ -73,11 +73,18 @@ func (q *queue) deadLetterInOrder(t *state.Task, batch *leaseBatch) error {
 	}
 }
 
-// deadLetter offers a task to the dead-letter queue. The task becomes dead in its own queue instead if there is none, or if the
-// worker is not an SQS consumer. So does a task with subscribers: they know it by its id, so only a retry in place can repair them.
+// isMovable reports whether a task can become a message of another queue without breaking a guarantee. Subscribers know a task by
+// its id, a unique key excludes other tasks only within its queue, and a message has neither a deadline nor results of parents.
+func isMovable(t *state.Task) bool {
+	hasDeadline := t.ExpiresAt != 0 && !t.FromSqs
+	return t.Subscribers == 0 && t.UniqueKey == "" && t.DependencyBytes == 0 && !hasDeadline
+}
+
+// deadLetter offers a task to the dead-letter queue. The task becomes dead in its own queue instead if there is none, if the worker
+// is not an SQS consumer, or if the task is not movable.
 func (q *queue) deadLetter(t *state.Task, req *state.LeaseTasks) error {
 	target := q.Settings.Sqs.GetDeadLetterQueue()
-	if target == "" || !req.Sqs || t.Subscribers > 0 {
+	if target == "" || !req.Sqs || !isMovable(t) {
 		q.effort += effortPerTask
 		return q.move(t, state.State_DEAD, change{event: state.Transition_BURIED, by: req.Worker})
 	}
@@ -411,7 +418,13 @@ func (q *queue) continueMoveTask(steps int) error {
 		}
 	}
 
+	// Make another pass for the groups that were held back. After a failure, the message ahead of them may never leave.
 	m.After = m.Last
+	if m.HeldBack && m.Failure == state.MoveFailure_NO_FAILURE {
+		m.After = 0
+	}
+
+	m.HeldBack = false
 	q.finishMoveTaskIfDone(m)
 	return nil
 }
@@ -422,8 +435,14 @@ func (q *queue) moveOut(m *state.MoveTask, id uint64) error {
 	if err != nil || !q.isVisible(t) {
 		return err
 	}
-	if overtakes, err := q.wouldOvertake(t); overtakes || err != nil {
+
+	overtakes, err := q.wouldOvertake(t)
+	if err != nil {
 		return err
+	}
+	if overtakes {
+		m.HeldBack = true
+		return nil
 	}
 
 	body, err := bodyOf(q.r, t)
@@ -437,10 +456,13 @@ func (q *queue) moveOut(m *state.MoveTask, id uint64) error {
 	}
 
 	failure := state.MoveFailure_NO_FAILURE
-	if target == "" {
+	switch {
+	case target == "":
 		failure = state.MoveFailure_NO_SOURCE
-	} else if !pattern.Allows(m.Request.Within, target) {
+	case !pattern.Allows(m.Request.Within, target):
 		failure = state.MoveFailure_TARGET_DENIED
+	case !isMovable(t):
+		failure = state.MoveFailure_NOT_MOVABLE
 	}
 
 	if failure != state.MoveFailure_NO_FAILURE {

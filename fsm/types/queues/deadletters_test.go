@@ -268,3 +268,74 @@ func TestDeletedMessagesGiveWayBehindOtherFinishedTasks(t *testing.T) {
 		mustApply[state.SQSOutcomes](q, OpSQSChange, &state.SQSChanges{Queue: p.source, Changes: []*state.SQSChanges_Change{{Token: handles[0]}}})
 	}
 }
+
+func TestTaskWithUniqueKeyOrDeadlineStaysInItsQueue(t *testing.T) {
+	for _, n := range []*state.NewTask{{Payload: []byte("a"), UniqueKey: "k"}, {Payload: []byte("a"), ExpiresInMs: day}} {
+		p := newSQSPair(t, "", fsm.Level)
+		q := p.shardOf(p.source)
+		id := mustApply[state.Enqueued](q, OpEnqueue, &state.Enqueue{Queue: p.source, Tasks: []*state.NewTask{n}}).Id
+		p.wantReceived(p.source, "a")
+		p.shards.Advance(1000)
+
+		p.wantReceived(p.source)
+		p.deliverAll()
+		q.equal("the task without receives left", q.get(id).Task.State, state.State_DEAD)
+		p.wantReceived(p.dead)
+
+		mustApply[state.Enqueued](q, OpEnqueue, &state.Enqueue{Queue: p.dead, Tasks: []*state.NewTask{n}})
+		mustApply[state.MoveTask](q, OpStartMoveTask, &state.StartMoveTask{Queue: p.dead, Destination: p.source})
+		p.shards.Advance(1000)
+		p.deliverAll()
+		q.equal("the failure of a move task", p.latestMoveTask().Failure, state.MoveFailure_NOT_MOVABLE)
+		p.wantReceived(p.dead, "a")
+	}
+}
+
+func (p *sqsPair) latestMoveTask() *state.MoveTask {
+	return mustApply[state.MoveTasks](p.shardOf(p.dead), OpListMoveTasks, &state.QueueRef{Queue: p.dead}).Tasks[0]
+}
+
+func TestMoveTaskWaitsForFIFOGroupInFlight(t *testing.T) {
+	p := newSQSPair(t, ".fifo", fsm.Level)
+	q := p.shardOf(p.dead)
+	p.send("a1", "a")
+	p.send("a2", "a")
+	p.send("b1", "b")
+	p.wantReceived(p.source, "a1", "a2", "b1")
+	p.shards.Advance(1000)
+	p.wantReceived(p.source)
+	p.deliverAll()
+
+	mustApply[state.Leased](q, OpLease, &state.LeaseTasks{Selector: &state.Selector{Queue: p.dead}, Max: 1, LeaseMs: 5000, Sqs: true, Secret: []byte("s")})
+	mustApply[state.MoveTask](q, OpStartMoveTask, &state.StartMoveTask{Queue: p.dead})
+	p.shards.Advance(1000)
+	p.deliverAll()
+	q.equal("dead letters while a1 is in flight", p.stored(p.dead), "[a1 a2]")
+	q.equal("the move task has ended", p.latestMoveTask().FinishedAt != 0, false)
+
+	p.shards.Advance(5000)
+	p.deliverAll()
+	q.equal("the move task has ended", p.latestMoveTask().FinishedAt != 0, true)
+	p.wantReceived(p.source, "b1", "a1", "a2")
+}
+
+func TestMessagesOfLowerLevelFollowShortenedRetention(t *testing.T) {
+	p := newSQSPair(t, "", fsm.MessagesLevel-1)
+	q := p.shardOf(p.source)
+	p.configure(p.source, &state.Settings{Sqs: &state.SQSSettings{MaxReceives: new(uint32(0))}})
+	p.send("in flight", "")
+	p.wantReceived(p.source, "in flight")
+
+	// Tasks with earlier deadlines fill the first step of the conversion.
+	others := slices.Repeat([]*state.NewTask{{ExpiresInMs: day}}, maxSteps)
+	mustApply[state.EnqueueResults](q, OpEnqueueBatch, &state.Enqueue{Queue: p.source, Tasks: others})
+	visible := p.send("visible", "")
+
+	p.shards[0].Level = fsm.MessagesLevel
+	p.configure(p.source, &state.Settings{Sqs: &state.SQSSettings{Retention: new(uint32(60))}})
+	p.shards.Advance(60_000)
+	q.equal("the visible message", q.get(visible).Task.State, state.State_EXPIRED)
+
+	expired := mustApply[state.TaskList](q, OpListTasks, &state.ListTasks{Queue: p.source, Filter: &state.Filter{State: state.State_EXPIRED}})
+	q.equal("expired tasks", len(expired.Tasks), 2)
+}

@@ -81,6 +81,7 @@ func (q *queue) move(t *state.Task, to state.State, c change) error {
 		c.err = q.withCause(storedReplaced+strconv.FormatUint(t.ReplacedBy, 10), c.workerError())
 	}
 
+	q.convertDeadline(t)
 	q.updateCounts(typ, t, -1)
 	if t.Lane == noLane && to != state.State_NONE {
 		if q.checkLane(t.Type, t.Requires) != nil {

@@ -41,6 +41,9 @@ func rewindQueue(tx *fsm.Tx, name string, r fsm.Rewind) error {
 	if q.RecheckFrom != nil { // the leases' expiry times change, which invalidates the cursor, so restart the recheck
 		q.RecheckFrom = &state.LeasePosition{}
 	}
+	if q.ConvertFrom != nil { // so do the deadlines
+		q.ConvertFrom = &state.LeasePosition{}
+	}
 
 	if s := q.Settings.Sqs; s != nil {
 		fsm.RewindTimes(r.Past, &s.CreatedAt, &s.ChangedAt)

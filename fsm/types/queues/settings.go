@@ -76,6 +76,9 @@ func configure(q *queue, req *state.Configure) (*state.Empty, error) {
 		if q.Settings.GetMaxRunningPerKey() != old.GetMaxRunningPerKey() {
 			q.RecheckFrom = &state.LeasePosition{}
 		}
+		if s.Sqs.GetRetention() != 0 && q.atMessagesLevel() {
+			q.ConvertFrom = &state.LeasePosition{}
+		}
 	}
 
 	if req.DefaultQuota {
@@ -85,6 +88,9 @@ func configure(q *queue, req *state.Configure) (*state.Empty, error) {
 
 	q.Deleting = false
 	if err := q.recheckKeys(maxSteps); err != nil {
+		return nil, err
+	}
+	if err := q.convertDeadlines(maxSteps); err != nil {
 		return nil, err
 	}
 

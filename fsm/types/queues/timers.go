@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/ordered"
 	state "github.com/holdfastdb/holdfast/fsm/types/queues/queuestate"
 )
 
@@ -166,12 +167,57 @@ func (q *queue) onDeadline(t *state.Task) error {
 		return q.move(t, state.State_EXPIRED, change{event: state.Transition_EXPIRED, err: q.withCause(storedExpired, t.Error)})
 	}
 
-	// The message was sent at a lower feature level, which stored the end of its retention period as a deadline. The period may
-	// have been extended since.
+	// The retention period may have been extended since the message was sent.
 	before := entriesOf(t)
-	t.ExpiresAt = 0
-	t.RetainedFrom = t.CreatedAt
+	q.convertDeadline(t)
 	return q.store(t, before)
+}
+
+// convertDeadline makes a message follow the queue's current retention period if it was sent below fsm.MessagesLevel, which stored
+// the end of that period as a deadline. The caller must store the task.
+func (q *queue) convertDeadline(t *state.Task) {
+	if t.FromSqs && t.ExpiresAt != 0 && unfinished(t.State) && q.atMessagesLevel() {
+		t.ExpiresAt = 0
+		t.RetainedFrom = t.CreatedAt
+	}
+}
+
+// convertDeadlines calls convertDeadline for up to steps tasks, starting at the cursor ConvertFrom, so that a shortened retention
+// period applies to them. Leased tasks are converted when their lease ends.
+func (q *queue) convertDeadlines(steps int) error {
+	from := q.ConvertFrom
+	if from == nil {
+		return nil
+	}
+
+	keys, err := q.set(setExpiring).From(q.r, ordered.Key{Rank: from.ExpiresAt, ID: from.Id}, steps+1)
+	if err != nil {
+		return err
+	}
+
+	for i, k := range keys {
+		if i == steps {
+			q.ConvertFrom = &state.LeasePosition{ExpiresAt: k.Rank, Id: k.ID}
+			return nil
+		}
+
+		t, err := q.task(k.ID)
+		if err != nil {
+			return err
+		}
+		if !t.FromSqs {
+			continue
+		}
+
+		before := entriesOf(t)
+		q.convertDeadline(t)
+		if err := q.store(t, before); err != nil {
+			return err
+		}
+	}
+
+	q.ConvertFrom = nil
+	return nil
 }
 
 // expiryOf returns the deadline of a task or the end of its SQS retention period. It returns 0 if the task has neither.
@@ -206,6 +252,9 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 	if err := q.recheckKeys(steps); err != nil {
 		return err
 	}
+	if err := q.convertDeadlines(steps); err != nil {
+		return err
+	}
 
 	if err := q.fire(timerSets[:], steps); err != nil {
 		return err
@@ -229,7 +278,7 @@ func sweepQueue(tx *fsm.Tx, name string) error {
 
 // nextSweep returns the earliest time at which sweepQueue has work to do, or 0 if no work is pending.
 func (q *queue) nextSweep() (int64, error) {
-	if len(q.Jobs) > 0 || q.RecheckFrom != nil {
+	if len(q.Jobs) > 0 || q.RecheckFrom != nil || q.ConvertFrom != nil {
 		return q.now, nil
 	}
 

@@ -111,7 +111,7 @@ func (q *queue) liftGuard(t *state.Task) error {
 	}
 
 	next, err := tasks.GetNoCopy(q.r, idKey(holder))
-	if next.GetState() != state.State_WAITING || next.Blocked || next.Moving {
+	if next.GetState() != state.State_WAITING || next.Blocked {
 		return err
 	}
 	return q.place(next, change{event: state.Transition_UNBLOCKED})

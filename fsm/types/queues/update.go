@@ -58,7 +58,7 @@ func (q *queue) taskToReplace(n *state.NewTask) (*state.Task, error) {
 
 // checkGrowth returns an error if a replacement would add a task or bytes to a queue that has reached its quota.
 func (q *queue) checkGrowth(t *state.Task, n *state.NewTask) error {
-	if needsSuccessor(t) {
+	if leased(t) {
 		return q.checkQuota(1)
 	}
 
@@ -112,11 +112,8 @@ func (q *queue) replace(t *state.Task, n *state.NewTask, by string) error {
 	}})
 }
 
-// needsSuccessor reports whether a task cannot be overwritten, because a worker or another queue already has its contents.
-func needsSuccessor(t *state.Task) bool { return leased(t) || t.Moving }
-
-// addSuccessor adds a task that takes over the unique key of a task that cannot be overwritten. Rejecting the new task would lose
-// the update.
+// addSuccessor adds a task that takes over the unique key of a leased task, whose worker already has its contents. Rejecting the new
+// task would lose the update.
 func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (*state.Task, error) {
 	q.guardKey(running)
 	running.UniqueKey = ""
@@ -129,7 +126,7 @@ func (q *queue) addSuccessor(running *state.Task, n *state.NewTask, by string) (
 
 // replaceHolder puts a new task in the place of the unfinished task that holds its unique key.
 func (q *queue) replaceHolder(holder *state.Task, n *state.NewTask, by string) (*state.Enqueued, error) {
-	if needsSuccessor(holder) {
+	if leased(holder) {
 		t, err := q.addSuccessor(holder, n, by)
 		return &state.Enqueued{Id: t.GetId(), State: t.GetState()}, err
 	}

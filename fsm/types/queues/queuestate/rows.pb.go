@@ -115,6 +115,8 @@ const (
 	MoveFailure_TARGET_DENIED MoveFailure = 3
 	// The message is no dead letter, and the move task has no destination.
 	MoveFailure_NO_SOURCE MoveFailure = 4
+	// The task has a unique key, a deadline, dependencies or dependents, which a message cannot carry to another queue.
+	MoveFailure_NOT_MOVABLE MoveFailure = 5
 )
 
 // Enum value maps for MoveFailure.
@@ -125,6 +127,7 @@ var (
 		2: "TARGET_FULL",
 		3: "TARGET_DENIED",
 		4: "NO_SOURCE",
+		5: "NOT_MOVABLE",
 	}
 	MoveFailure_value = map[string]int32{
 		"NO_FAILURE":    0,
@@ -132,6 +135,7 @@ var (
 		"TARGET_FULL":   2,
 		"TARGET_DENIED": 3,
 		"NO_SOURCE":     4,
+		"NOT_MOVABLE":   5,
 	}
 )
 
@@ -1772,7 +1776,10 @@ type Queue struct {
 	// The last task id that had been issued when the queue was last purged. Deduplication ids of tasks up to it are void.
 	PurgedThrough uint64 `protobuf:"varint,23,opt,name=purged_through,json=purgedThrough,proto3" json:"purged_through,omitempty"`
 	// The latest move tasks, newest first. Only the first can be running.
-	MoveTasks     []*MoveTask `protobuf:"bytes,24,rep,name=move_tasks,json=moveTasks,proto3" json:"move_tasks,omitempty"`
+	MoveTasks []*MoveTask `protobuf:"bytes,24,rep,name=move_tasks,json=moveTasks,proto3" json:"move_tasks,omitempty"`
+	// After a change of the SQS retention period: the position in the set of deadlines from which messages of lower feature levels have
+	// yet to be converted. From feature level 16 on.
+	ConvertFrom   *LeasePosition `protobuf:"bytes,44,opt,name=convert_from,json=convertFrom,proto3" json:"convert_from,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1982,6 +1989,13 @@ func (x *Queue) GetMoveTasks() []*MoveTask {
 	return nil
 }
 
+func (x *Queue) GetConvertFrom() *LeasePosition {
+	if x != nil {
+		return x.ConvertFrom
+	}
+	return nil
+}
+
 // MoveTask is an SQS message move task, which moves the messages of a dead-letter queue to other queues.
 type MoveTask struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2002,7 +2016,9 @@ type MoveTask struct {
 	FinishedAt int64 `protobuf:"varint,10,opt,name=finished_at,json=finishedAt,proto3" json:"finished_at,omitempty"`
 	Cancelled  bool  `protobuf:"varint,11,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// Why the first message that could not be moved has stayed.
-	Failure       MoveFailure `protobuf:"varint,12,opt,name=failure,proto3,enum=holdfast.queuestate.v1.MoveFailure" json:"failure,omitempty"`
+	Failure MoveFailure `protobuf:"varint,12,opt,name=failure,proto3,enum=holdfast.queuestate.v1.MoveFailure" json:"failure,omitempty"`
+	// The current pass over the ids has skipped a message that must not overtake an earlier one of its group, so another pass follows.
+	HeldBack      bool `protobuf:"varint,13,opt,name=held_back,json=heldBack,proto3" json:"held_back,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2121,6 +2137,13 @@ func (x *MoveTask) GetFailure() MoveFailure {
 	return MoveFailure_NO_FAILURE
 }
 
+func (x *MoveTask) GetHeldBack() bool {
+	if x != nil {
+		return x.HeldBack
+	}
+	return false
+}
+
 // StartMoveTask is the command that starts a MoveTask.
 type StartMoveTask struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2201,6 +2224,7 @@ func (x *StartMoveTask) GetBy() string {
 	return ""
 }
 
+// LeasePosition is a cursor in the ordered set of leases or of deadlines.
 type LeasePosition struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ExpiresAt     uint64                 `protobuf:"varint,1,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
@@ -3632,7 +3656,7 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"unique_key\x18\x02 \x01(\tR\tuniqueKey\x12\x1d\n" +
 	"\n" +
-	"held_until\x18\x03 \x01(\x03R\theldUntil\"\xc6\a\n" +
+	"held_until\x18\x03 \x01(\x03R\theldUntil\"\x90\b\n" +
 	"\x05Queue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12<\n" +
 	"\bsettings\x18\x02 \x01(\v2 .holdfast.queuestate.v1.SettingsR\bsettings\x12\x16\n" +
@@ -3660,7 +3684,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\x11has_builtin_quota\x18\x16 \x01(\bR\x0fhasBuiltinQuota\x12%\n" +
 	"\x0epurged_through\x18\x17 \x01(\x04R\rpurgedThrough\x12?\n" +
 	"\n" +
-	"move_tasks\x18\x18 \x03(\v2 .holdfast.queuestate.v1.MoveTaskR\tmoveTasks\"\x86\x03\n" +
+	"move_tasks\x18\x18 \x03(\v2 .holdfast.queuestate.v1.MoveTaskR\tmoveTasks\x12H\n" +
+	"\fconvert_from\x18, \x01(\v2%.holdfast.queuestate.v1.LeasePositionR\vconvertFrom\"\xa3\x03\n" +
 	"\bMoveTask\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12?\n" +
 	"\arequest\x18\x02 \x01(\v2%.holdfast.queuestate.v1.StartMoveTaskR\arequest\x12\x14\n" +
@@ -3677,7 +3702,8 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	" \x01(\x03R\n" +
 	"finishedAt\x12\x1c\n" +
 	"\tcancelled\x18\v \x01(\bR\tcancelled\x12=\n" +
-	"\afailure\x18\f \x01(\x0e2#.holdfast.queuestate.v1.MoveFailureR\afailure\"\x83\x01\n" +
+	"\afailure\x18\f \x01(\x0e2#.holdfast.queuestate.v1.MoveFailureR\afailure\x12\x1b\n" +
+	"\theld_back\x18\r \x01(\bR\bheldBack\"\x83\x01\n" +
 	"\rStartMoveTask\x12\x14\n" +
 	"\x05queue\x18\x01 \x01(\tR\x05queue\x12 \n" +
 	"\vdestination\x18\x02 \x01(\tR\vdestination\x12\x12\n" +
@@ -3852,14 +3878,15 @@ const file_holdfast_queuestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"\x06FAILED\x10\n" +
 	"\x12\v\n" +
-	"\aSKIPPED\x10\v*_\n" +
+	"\aSKIPPED\x10\v*p\n" +
 	"\vMoveFailure\x12\x0e\n" +
 	"\n" +
 	"NO_FAILURE\x10\x00\x12\r\n" +
 	"\tNO_TARGET\x10\x01\x12\x0f\n" +
 	"\vTARGET_FULL\x10\x02\x12\x11\n" +
 	"\rTARGET_DENIED\x10\x03\x12\r\n" +
-	"\tNO_SOURCE\x10\x04BGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
+	"\tNO_SOURCE\x10\x04\x12\x0f\n" +
+	"\vNOT_MOVABLE\x10\x05BGZEgithub.com/holdfastdb/holdfast/fsm/types/queues/queuestate;queuestateb\x06proto3"
 
 var (
 	file_holdfast_queuestate_v1_rows_proto_rawDescOnce sync.Once
@@ -3930,24 +3957,25 @@ var file_holdfast_queuestate_v1_rows_proto_depIdxs = []int32{
 	30, // 15: holdfast.queuestate.v1.Queue.periods:type_name -> holdfast.queuestate.v1.Period
 	21, // 16: holdfast.queuestate.v1.Queue.recheck_from:type_name -> holdfast.queuestate.v1.LeasePosition
 	19, // 17: holdfast.queuestate.v1.Queue.move_tasks:type_name -> holdfast.queuestate.v1.MoveTask
-	20, // 18: holdfast.queuestate.v1.MoveTask.request:type_name -> holdfast.queuestate.v1.StartMoveTask
-	1,  // 19: holdfast.queuestate.v1.MoveTask.failure:type_name -> holdfast.queuestate.v1.MoveFailure
-	23, // 20: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
-	5,  // 21: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
-	25, // 22: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
-	4,  // 23: holdfast.queuestate.v1.Tags.pairs:type_name -> holdfast.queuestate.v1.Pair
-	28, // 24: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
-	4,  // 25: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
-	29, // 26: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
-	0,  // 27: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
-	33, // 28: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
-	3,  // 29: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
-	31, // 30: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
-	31, // [31:31] is the sub-list for method output_type
-	31, // [31:31] is the sub-list for method input_type
-	31, // [31:31] is the sub-list for extension type_name
-	31, // [31:31] is the sub-list for extension extendee
-	0,  // [0:31] is the sub-list for field type_name
+	21, // 18: holdfast.queuestate.v1.Queue.convert_from:type_name -> holdfast.queuestate.v1.LeasePosition
+	20, // 19: holdfast.queuestate.v1.MoveTask.request:type_name -> holdfast.queuestate.v1.StartMoveTask
+	1,  // 20: holdfast.queuestate.v1.MoveTask.failure:type_name -> holdfast.queuestate.v1.MoveFailure
+	23, // 21: holdfast.queuestate.v1.Share.lanes:type_name -> holdfast.queuestate.v1.ShareLane
+	5,  // 22: holdfast.queuestate.v1.Settings.backoff:type_name -> holdfast.queuestate.v1.Backoff
+	25, // 23: holdfast.queuestate.v1.Settings.sqs:type_name -> holdfast.queuestate.v1.SQSSettings
+	4,  // 24: holdfast.queuestate.v1.Tags.pairs:type_name -> holdfast.queuestate.v1.Pair
+	28, // 25: holdfast.queuestate.v1.TaskType.lanes:type_name -> holdfast.queuestate.v1.Lane
+	4,  // 26: holdfast.queuestate.v1.Lane.requires:type_name -> holdfast.queuestate.v1.Pair
+	29, // 27: holdfast.queuestate.v1.Period.events:type_name -> holdfast.queuestate.v1.Events
+	0,  // 28: holdfast.queuestate.v1.Filter.state:type_name -> holdfast.queuestate.v1.State
+	33, // 29: holdfast.queuestate.v1.Job.request:type_name -> holdfast.queuestate.v1.StartJob
+	3,  // 30: holdfast.queuestate.v1.StartJob.action:type_name -> holdfast.queuestate.v1.Job.Action
+	31, // 31: holdfast.queuestate.v1.StartJob.filter:type_name -> holdfast.queuestate.v1.Filter
+	32, // [32:32] is the sub-list for method output_type
+	32, // [32:32] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_queuestate_v1_rows_proto_init() }

@@ -232,6 +232,7 @@ var failureReasons = map[state.MoveFailure]string{
 	state.MoveFailure_TARGET_FULL:   overLimit.legacy,
 	state.MoveFailure_TARGET_DENIED: accessDenied.legacy,
 	state.MoveFailure_NO_SOURCE:     "CouldNotDetermineMessageSource",
+	state.MoveFailure_NOT_MOVABLE:   "TaskNotMovable",
 }
 
 func (c *call) moveResultOf(m *state.MoveTask) moveResult {
