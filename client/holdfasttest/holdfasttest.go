@@ -39,8 +39,10 @@ type member struct {
 	process *process.Process
 }
 
-// timing shortens elections and makes replicas compare state checksums every second.
-var timing = shard.Timing{Heartbeat: 250 * time.Millisecond, Commit: 50 * time.Millisecond, Checksum: time.Second}
+// timing suits a process that gets little CPU time, as with the race detector on a busy machine. With a short heartbeat timeout, such a
+// cluster spends all of it on elections. A long one costs little, because StopNode transfers leadership. The commit timeout is short
+// because a joining node waits for it.
+var timing = shard.Timing{Heartbeat: 2 * time.Second, Commit: 200 * time.Millisecond, Checksum: 5 * time.Second}
 
 const (
 	shards = 4
