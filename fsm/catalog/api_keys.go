@@ -13,7 +13,7 @@ import (
 
 // The API keys that rate-limit policies are assigned to are secrets, so the catalog stores their hashes. Below FieldsLevel, keys were
 // stored in plain text, and could not be told from other names. OpHashAPIKeys therefore hashes every name of unknown field in a policy
-// that counts by API key. Such an assignment still matches the same checks.
+// that counts, or has counted, by API key. Such an assignment still matches the same checks.
 
 // FieldsLevel is the feature level from which an assignment has a Field, and API keys are stored as hashes.
 const FieldsLevel = fsm.MessagesLevel
@@ -51,16 +51,62 @@ func (p *Policy) AcceptsAPIKeys() bool {
 
 // mayBePlainKey reports whether a name of unknown field, in an assignment to p, may be an API key in plain text.
 func (p *Policy) mayBePlainKey(name string) bool {
-	if !p.AcceptsAPIKeys() || name == Everyone || IsKeyHash(name) {
-		return false
+	// Addresses and networks must stay readable, because they are matched by prefix.
+	return p.AcceptsAPIKeys() && name != Everyone && !IsKeyHash(name) && !p.isNetwork(name)
+}
+
+// PolicyVersions lists the known versions of a policy, oldest first. An assignment outlives a change of the scope, so any of them
+// can have given a name its meaning.
+type PolicyVersions []Policy
+
+// MayBePlainKey reports whether a name of unknown field may be an API key in plain text. That is true of most names if no version
+// is known.
+func (v PolicyVersions) MayBePlainKey(name string) bool {
+	if len(v) == 0 {
+		return name != Everyone && !IsKeyHash(name)
+	}
+	return !v[len(v)-1].isNetwork(name) && slices.ContainsFunc(v, func(p Policy) bool { return p.mayBePlainKey(name) })
+}
+
+// VersionsOf returns the versions of the policies, also deleted ones, that have had the given id or name. r is a view of the
+// catalog's keys.
+func VersionsOf(r kv.Reader, idOrName string) (versions PolicyVersions, _ error) {
+	c, _, err := get[Cluster](r, []byte(keyCluster))
+	if err != nil {
+		return nil, err
 	}
 
-	// Addresses and networks must stay readable, because they are matched by prefix.
-	address, _, _ := strings.Cut(name, "/")
-	isIPv4 := strings.Count(address, ".") == 3 && strings.Trim(name, "0123456789./") == ""
-	isIPv6 := strings.Count(address, ":") >= 2 && strings.Trim(address, "0123456789abcdefABCDEF:.") == ""
-	isNetwork := strings.Contains(p.Scope, "+ip") && (isIPv4 || isIPv6)
-	return !isNetwork
+	for i := range c.Policies {
+		_, own, err := readHistory(r, i+1)
+		if err != nil {
+			return nil, err
+		}
+		if slices.ContainsFunc(own, func(p Policy) bool { return p.Name == idOrName || p.ID() == idOrName }) {
+			versions = append(versions, own...)
+		}
+	}
+	return versions, nil
+}
+
+// readHistory returns the history of a policy, which may have been deleted, and its versions.
+func readHistory(r kv.Reader, number uint32) (history []numberedEntry, versions PolicyVersions, _ error) {
+	prefix := numberedKey(prefixHistory, number)
+	err := each(r, prefix, numberedKey(prefixHistory, number+1), func(key []byte, a AuditEntry) bool {
+		history = append(history, numberedEntry{binary.BigEndian.Uint32(key[len(prefix):]), a})
+		if a.Policy != nil {
+			versions = append(versions, *a.Policy)
+		}
+		return true
+	})
+	if err != nil {
+		return nil, nil, err
+	}
+
+	current, exists, err := get[Policy](r, numberedKey(prefixPolicy, number))
+	if exists {
+		versions = append(versions, current)
+	}
+	return history, versions, err
 }
 
 // maxHashedPerCommand is the maximum number of assignments that one OpHashAPIKeys changes.
@@ -82,63 +128,64 @@ func (k *plainKeys) isEmpty() bool { return len(k.assignments) == 0 && len(k.his
 
 // findPlainKeys searches the assignments and the history of a policy, which may have been deleted.
 func findPlainKeys(r kv.Reader, number uint32) (found plainKeys, _ error) {
-	var history []numberedEntry
-	prefix := numberedKey(prefixHistory, number)
-	err := each(r, prefix, numberedKey(prefixHistory, number+1), func(key []byte, a AuditEntry) bool {
-		history = append(history, numberedEntry{binary.BigEndian.Uint32(key[len(prefix):]), a})
-		return true
-	})
-	if err != nil {
+	history, versions, err := readHistory(r, number)
+	if err != nil || !slices.ContainsFunc(versions, func(p Policy) bool { return p.AcceptsAPIKeys() }) {
 		return found, err
 	}
 
-	current, _, err := get[Policy](r, numberedKey(prefixPolicy, number))
-	if err != nil {
-		return found, err
-	}
-
-	// An entry is judged by the current scope and by the scope of its time. If the history no longer reaches back to the policy's
-	// creation, the oldest known scope stands in for the earlier ones.
-	then := &current
-	if i := slices.IndexFunc(history, func(e numberedEntry) bool { return e.Policy != nil }); i >= 0 {
-		then = history[i].Policy
-	}
-
+	// A name stays readable if the history shows that it was no key when it was first assigned, and the policy's scope has not made
+	// it one since.
+	isKey := make(map[string]bool)
+	since := versions // from the version that was current at an entry; the oldest known one stands in for earlier ones
+	seen := 0
 	for _, e := range history {
 		if e.Policy != nil {
-			then = e.Policy
+			since = versions[seen:]
+			seen++
 			continue
 		}
 
 		name, _ := splitSummary(e.Detail)
-		if e.Field == "" && name != noClients && (then.mayBePlainKey(name) || current.mayBePlainKey(name)) {
+		if e.Field != "" || name == noClients {
+			continue
+		}
+
+		if _, known := isKey[name]; !known && e.Action == "assign" {
+			isKey[name] = since.MayBePlainKey(name)
+		} else if !known {
+			isKey[name] = versions.MayBePlainKey(name)
+		}
+		if isKey[name] {
 			found.history = append(found.history, e)
 		}
 	}
 
-	if current.AcceptsAPIKeys() {
-		found.assignments, err = plainAssignments(r, &current)
-	}
+	found.assignments, err = plainAssignments(r, number, func(name string) bool {
+		if key, known := isKey[name]; known {
+			return key
+		}
+		return versions.MayBePlainKey(name)
+	})
 	return found, err
 }
 
-// plainAssignments returns up to maxHashedPerCommand assignments to p whose name may be an API key in plain text.
-func plainAssignments(r kv.Reader, p *Policy) (list []Assignment, _ error) {
-	prefix := numberedKey(prefixClients, p.Number)
+// plainAssignments returns up to maxHashedPerCommand assignments of unknown field to a policy, for whose names mayBeKey is true.
+func plainAssignments(r kv.Reader, policy uint32, mayBeKey func(name string) bool) (list []Assignment, _ error) {
+	prefix := numberedKey(prefixClients, policy)
 	var readErr error
 	visit := func(key []byte, _ Empty) bool {
 		var a Assignment
-		a, _, readErr = FindAssignment(r, p.Number, string(key[len(prefix):]))
-		if readErr == nil && a.Field == "" && p.mayBePlainKey(a.Client) {
+		a, _, readErr = FindAssignment(r, policy, string(key[len(prefix):]))
+		if readErr == nil && a.Field == "" && mayBeKey(a.Client) {
 			list = append(list, a)
 		}
 		return readErr == nil && len(list) < maxHashedPerCommand
 	}
 
 	// Skip the hashes, of which there can be millions.
-	err := each(r, prefix, clientKey(p.Number, KeyHashPrefix), visit)
+	err := each(r, prefix, clientKey(policy, KeyHashPrefix), visit)
 	if err == nil && readErr == nil && len(list) < maxHashedPerCommand {
-		err = each(r, clientKey(p.Number, AfterKeyHashes), numberedKey(prefixClients, p.Number+1), visit)
+		err = each(r, clientKey(policy, AfterKeyHashes), numberedKey(prefixClients, policy+1), visit)
 	}
 	if err != nil {
 		return nil, err

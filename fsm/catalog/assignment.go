@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"encoding/binary"
 	"fmt"
+	"strings"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/storage/kv"
@@ -140,6 +141,55 @@ func unassign(tx *fsm.Tx, req *Body[Assign]) (Body[uint32], error) {
 	return Body[uint32]{uint32(len(removed))}, e.finish(p.Number, AuditEntry{
 		Actor: req.V.Actor, Action: "unassign", Revision: p.Revision, Detail: summary(removed), Field: first.Field,
 	})
+}
+
+// countsByIP reports whether the policy's scope includes ip.
+func (p *Policy) countsByIP() bool { return strings.Contains("+"+p.Scope+"+", "+ip+") }
+
+// isNetwork reports whether p counts by ip and name has the form of an address or a network. It does not use a parser, because
+// the result must be the same in every build.
+func (p *Policy) isNetwork(name string) bool {
+	address, _, _ := strings.Cut(name, "/")
+	isIPv4 := strings.Count(address, ".") == 3 && strings.Trim(name, "0123456789./") == ""
+
+	hasAllGroups := strings.Contains(address, "::") || strings.Count(address, ":") >= 6 // unlike a MAC address
+	isIPv6 := hasAllGroups && strings.Trim(address, "0123456789abcdefABCDEF:.") == ""
+	return p.countsByIP() && (isIPv4 || isIPv6)
+}
+
+// maxNetworksOnScopeChange is the maximum number of addresses and networks that a policy may be assigned to when it stops counting
+// by ip.
+const maxNetworksOnScopeChange = 10_000
+
+// markNetworks sets the field of p's assignments to addresses and networks to "ip". It is called when p stops counting by ip, after
+// which these names would otherwise be taken for client ids.
+func (e *edit) markNetworks(p *Policy) error {
+	var names []string
+	prefix := numberedKey(prefixClients, p.Number)
+	err := each(e.tx, prefix, numberedKey(prefixClients, p.Number+1), func(key []byte, _ Empty) bool {
+		if name := string(key[len(prefix):]); p.isNetwork(name) {
+			names = append(names, name)
+		}
+		return len(names) <= maxNetworksOnScopeChange
+	})
+	if err != nil {
+		return err
+	}
+	if len(names) > maxNetworksOnScopeChange {
+		return fsm.Errorf(fsm.Conflict, "policy %s has more than %d addresses and networks: unassign them before removing ip from its scope", p.ID(), maxNetworksOnScopeChange)
+	}
+
+	for _, name := range names {
+		a, _, err := FindAssignment(e.tx, p.Number, name)
+		if err != nil {
+			return err
+		}
+
+		a.Field = "ip"
+		set(e.tx, assignmentKey(name, p.Number), a)
+		e.recordChange(Change{Client: name})
+	}
+	return nil
 }
 
 // assignedAmong returns the subset of clients that are assigned to the policy.

@@ -283,6 +283,12 @@ func updatePolicy(tx *fsm.Tx, req *Body[PolicyEdit]) (Body[Policy], error) {
 		return Body[Policy]{}, err
 	}
 
+	if tx.Level() >= FieldsLevel && old.countsByIP() && !p.countsByIP() {
+		if err := e.markNetworks(&old); err != nil {
+			return Body[Policy]{}, err
+		}
+	}
+
 	p.Revision, p.Created, p.Updated = old.Revision+1, old.Created, tx.Now()
 	if p.Name != old.Name {
 		tx.Delete([]byte(prefixName + old.Name))

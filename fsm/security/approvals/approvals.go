@@ -28,6 +28,7 @@ const (
 	OpRequest     = 3
 	OpDecide      = 4
 	OpFinish      = 5
+	OpUpgrade     = 6
 	OpProtections = 64
 	OpGet         = 65
 	OpList        = 66
@@ -59,7 +60,12 @@ var (
 	lastID      = message.Table[pb.ApprovalRef, *pb.ApprovalRef]{Prefix: 'l'} // one row
 	requests    = message.Table[pb.Approval, *pb.Approval]{Prefix: 'r'}
 	changes     = message.Table[pb.HeldChange, *pb.HeldChange]{Prefix: 'c'}
+	// upToDate marks the requests that were made or upgraded at hashedKeysLevel.
+	upToDate = message.Table[pb.ApprovalRef, *pb.ApprovalRef]{Prefix: 'u'}
 )
+
+// hashedKeysLevel is the feature level from which requests contain API keys only as hashes.
+const hashedKeysLevel = fsm.MessagesLevel
 
 // keyOf returns a request's row key. The id is inverted (bitwise) so that the newest request sorts first.
 func keyOf(id uint64) string { return string(binary.BigEndian.AppendUint64(nil, ^id)) }
@@ -72,6 +78,7 @@ func Type() fsm.Type {
 		message.Command(OpRequest, "request", request),
 		message.Command(OpDecide, "decide", decide),
 		message.Command(OpFinish, "finish", finish),
+		message.Command(OpUpgrade, "upgrade", upgrade).Since(hashedKeysLevel),
 		message.Query(OpProtections, "protections", func(v *fsm.View, _ *pb.ListProtectionsRequest) (*pb.Protections, error) {
 			return Protections(v)
 		}),
@@ -224,6 +231,10 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 	lastID.PutNoCopy(tx, "", ref)
 	requests.PutNoCopy(tx, keyOf(a.Id), a)
 	changes.PutNoCopy(tx, keyOf(a.Id), req.Change)
+	if tx.Level() >= hashedKeysLevel {
+		upToDate.PutNoCopy(tx, keyOf(a.Id), &pb.ApprovalRef{Id: a.Id})
+	}
+
 	tx.ExpireAt(append([]byte{requests.Prefix}, keyOf(a.Id)...), tx.Now()+retentionSeconds*1000)
 	return ref, nil
 }
@@ -231,6 +242,56 @@ func request(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
 func deleteRequest(tx *fsm.Tx, key string) {
 	requests.Delete(tx, key)
 	changes.Delete(tx, key)
+	if tx.Level() >= hashedKeysLevel {
+		upToDate.Delete(tx, key)
+	}
+}
+
+// Outdated returns the ids of the requests that need OpUpgrade, because they may contain API keys in plain text.
+func Outdated(r message.Reader) (ids []uint64, _ error) {
+	list, err := allRequests(r)
+	if err != nil {
+		return nil, err
+	}
+
+	for _, a := range list {
+		mark, err := upToDate.Get(r, keyOf(a.Id))
+		if err != nil {
+			return nil, err
+		}
+		if mark == nil {
+			ids = append(ids, a.Id)
+		}
+	}
+	return ids, nil
+}
+
+// upgrade replaces the content of an outdated request, and keeps its state. It has no effect on a request that is up to date.
+func upgrade(tx *fsm.Tx, req *pb.StoredApproval) (*pb.ApprovalRef, error) {
+	ref := &pb.ApprovalRef{Id: req.Approval.GetId()}
+	a, err := Find(tx, ref.Id)
+	if err != nil {
+		return nil, err
+	}
+
+	mark, err := upToDate.Get(tx, keyOf(a.Id))
+	if err != nil {
+		return nil, err
+	}
+	if mark != nil {
+		return ref, nil
+	}
+
+	a.Needs = req.Approval.Needs
+	a.Digest = req.Approval.Digest
+	if a.State == req.Approval.State { // otherwise the reason belongs to a newer decision
+		a.Reason = req.Approval.Reason
+	}
+
+	requests.PutNoCopy(tx, keyOf(a.Id), a)
+	changes.PutNoCopy(tx, keyOf(a.Id), req.Change)
+	upToDate.PutNoCopy(tx, keyOf(a.Id), ref)
+	return ref, nil
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
@@ -289,6 +350,8 @@ func load(tx *fsm.Tx, _ fsm.Origin, key, value []byte) error {
 		if a, decodeErr := requests.Decode(value); decodeErr == nil && a.ExpiresAt != nil && (a.State != Applying || a.DecidedAt != nil) {
 			err = nil
 		}
+	case upToDate.Prefix:
+		_, err = upToDate.Decode(value)
 	case changes.Prefix:
 		_, err = changes.Decode(value)
 	}

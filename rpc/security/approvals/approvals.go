@@ -214,11 +214,9 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 	}
 
 	a := stored.Approval
-	author := &access.Principal{Name: a.Principal, Person: a.Person, Grants: make([]access.Grant, len(stored.Change.Grants))}
-	for i, text := range stored.Change.Grants {
-		if author.Grants[i], err = access.ParseGrant(text); err != nil {
-			return err
-		}
+	author, err := authorOf(stored)
+	if err != nil {
+		return err
 	}
 
 	// The plan is built from this node's copy of the catalog, so let that catch up.
@@ -231,6 +229,19 @@ func (s service) apply(ctx context.Context, stored *pb.StoredApproval) error {
 		return fsm.Errorf(fsm.Conflict, "only a part of the change was applied in time: request it again for the rest")
 	}
 	return err
+}
+
+// authorOf returns the client that made a request, with the grants that it had then.
+func authorOf(stored *pb.StoredApproval) (*access.Principal, error) {
+	author := &access.Principal{Name: stored.Approval.Principal, Person: stored.Approval.Person}
+	for _, text := range stored.Change.Grants {
+		g, err := access.ParseGrant(text)
+		if err != nil {
+			return nil, err
+		}
+		author.Grants = append(author.Grants, g)
+	}
+	return author, nil
 }
 
 // hasDecision reports whether this node's copy of the catalog shows the request as Applying.

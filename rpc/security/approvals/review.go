@@ -50,6 +50,11 @@ var errTargetChanged = fsm.Errorf(fsm.Conflict, "the target has changed since th
 // Review returns nil if a call may execute its plan now. If the plan affects a protected name, Review stores the call as an
 // approval request and returns the request's id along with an error.
 func Review(ctx context.Context, n serve.Node, c *serve.Call, p *change.Plan) (id uint64, _ error) {
+	if inspect, ok := ctx.Value(dryRunKey{}).(func(*change.Plan)); ok {
+		inspect(p)
+		return 0, errDryRun
+	}
+
 	if a, ok := ctx.Value(approvedCallKey{}).(*approvedCall); ok {
 		if !bytes.Equal(a.Digest, digest(p)) {
 			return 0, errTargetChanged

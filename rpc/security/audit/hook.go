@@ -151,7 +151,7 @@ func (s *service) Around(ctx context.Context, c *serve.Call, next func(context.C
 	}
 
 	// Dry runs and the node's calls on behalf of another request get no record, but their plans are still reviewed.
-	if req, ok := c.Request.(interface{ GetDryRun() bool }); (ok && req.GetDryRun()) || !s.shouldRecord(ctx, c) {
+	if req, ok := c.Request.(interface{ GetDryRun() bool }); (ok && req.GetDryRun()) || approvals.IsDryRun(ctx) || !s.shouldRecord(ctx, c) {
 		return next(change.WithReview(ctx, func(ctx context.Context, p *change.Plan) error {
 			_, err := approvals.Review(ctx, s.Node, c, p)
 			return err

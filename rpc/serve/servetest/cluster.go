@@ -169,6 +169,13 @@ func (c *Cluster) addShard(id uint32, slots fsm.SlotRange, registry *fsm.Registr
 	c.shards.Store(id, c.Shards[id])
 }
 
+// SetCatalogLevel sets the feature level of the catalog's next log entries. The members keep their level.
+func (c *Cluster) SetCatalogLevel(level int) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.catalog.Level = level
+}
+
 // Close stops the services.
 func (c *Cluster) Close() { c.Server.Close(context.Background()) }
 

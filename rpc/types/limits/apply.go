@@ -172,7 +172,7 @@ func (a *applier) addPolicySteps(ctx context.Context, spec *pb.PolicySpec, old *
 		}
 	}
 
-	return a.addAssignmentSteps(ctx, want, spec.Clients, prune)
+	return a.addAssignmentSteps(ctx, want, cmp.Or(old, &want), spec.Clients, prune)
 }
 
 // differences lists the fields that differ, with their old and new values.
@@ -197,8 +197,8 @@ func formatValue(v protoreflect.Value) string {
 }
 
 // addAssignmentSteps adds the steps that make the assignments of p match list. Consecutive clients with the same settings share a step.
-// If prune is set and list is not empty, all other clients are unassigned.
-func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list []*pb.Assignment, prune bool) error {
+// If prune is set and list is not empty, all other clients are unassigned. before is the policy before the request.
+func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, before *catalog.Policy, list []*pb.Assignment, prune bool) error {
 	var commands []catalog.Assign
 	listed := make(map[string]bool, len(list))
 	for _, c := range list {
@@ -228,6 +228,7 @@ func (a *applier) addAssignmentSteps(ctx context.Context, p catalog.Policy, list
 		switch {
 		case err != nil:
 			return err
+		case policy.IsNetwork(before, name) && !policy.IsNetwork(&p, name): // the update of the scope changes the stored field
 		case found && proto.Equal(assignmentMessage(&p, old), assignmentMessage(&p, want.AssignmentFor(p.Number, name))):
 			continue
 		}

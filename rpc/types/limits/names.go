@@ -8,10 +8,14 @@ import (
 	"strings"
 	"time"
 
+	"google.golang.org/protobuf/proto"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/limits"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/leaderjob"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/approvals"
 	"github.com/holdfastdb/holdfast/rpc/security/change"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/limits/policy"
@@ -141,6 +145,9 @@ func (s *policies) hashPlainKeys(ctx context.Context, _ uint32, _ serve.Replica)
 			notify() // for example during a restore
 		} else {
 			checked = revision
+			if approvals.Upgrade(ctx, s.node, s.table, s.hashKeysInRequest) != nil {
+				notify()
+			}
 		}
 
 		if sleep.For(ctx, hashingInterval) != nil {
@@ -184,4 +191,55 @@ func (s *policies) hashKeysOf(ctx context.Context, number uint32) (more bool, _ 
 		return false, err
 	}
 	return catalog.Decode[bool](body)
+}
+
+// hashKeysInRequest is the approvals.KeyHasher. It also gives the assignments in req the field any, which they had when req was made.
+func (s *policies) hashKeysInRequest(req proto.Message, edited map[string][]string) (hashes map[string]string, err error) {
+	view := s.node.CatalogView()
+	defer view.Close()
+
+	versions := make(map[string]catalog.PolicyVersions)
+	versionsOf := func(ref string) catalog.PolicyVersions {
+		if _, ok := versions[ref]; !ok && err == nil {
+			versions[ref], err = catalog.VersionsOf(catalog.View(view), ref)
+		}
+		return versions[ref]
+	}
+
+	hashes = make(map[string]string)
+	hide := func(ref, name string) string {
+		if name == "" || !versionsOf(ref).MayBePlainKey(name) {
+			return name
+		}
+		hashes[name] = catalog.KeyHash(name)
+		return hashes[name]
+	}
+
+	switch req := req.(type) {
+	case *pb.AssignClientsRequest:
+		req.Field = cmp.Or(req.Field, policy.FieldAny)
+		for i, name := range req.ClientIds {
+			req.ClientIds[i] = hide(req.PolicyId, name)
+		}
+	case *pb.UnassignClientsRequest:
+		for i, name := range req.ClientIds {
+			req.ClientIds[i] = hide(req.PolicyId, name)
+		}
+	case *pb.ApplyPoliciesRequest:
+		for _, spec := range req.Policies {
+			scope, _ := policy.ParseScope(cmp.Or(spec.Scope, "client")) // it was validated before the request was stored
+			versions[spec.Name] = append(versionsOf(spec.Name), catalog.Policy{Scope: scope})
+			for _, c := range spec.Clients {
+				c.Field = cmp.Or(c.Field, policy.FieldAny)
+				c.ClientId = hide(spec.Name, c.ClientId)
+			}
+		}
+	}
+
+	for ref, names := range edited {
+		for _, name := range names {
+			hide(ref, name)
+		}
+	}
+	return hashes, err
 }

@@ -86,8 +86,8 @@ func TestAPIKeysOfOlderLevelAreHashedAndKeepTheirEffect(t *testing.T) {
 		time.Sleep(3 * hashingInterval)
 		s.wantNotStored("secret")
 		s.wantAllowed(2, `"ip":"192.0.2.1","api_key":"secret-key"`)
-		s.wantAllowed(2, `"ip":"192.0.2.1","api_key":"a","client_id":"secret-client"`)
-		s.wantAllowed(2, `"ip":"10.0.0.1","api_key":"a"`)
+		s.wantAllowed(1, `"ip":"192.0.2.1","api_key":"a","client_id":"secret-client"`)
+		s.wantAllowed(2, `"ip":"10.0.0.1","api_key":"b"`)
 		s.wantAllowed(0, `"ip":"192.0.2.1","api_key":"secret-reassigned"`)
 		s.wantAllowed(1, `"ip":"192.0.2.1","api_key":"secret-gone"`)
 
@@ -161,4 +161,56 @@ func TestGrantThatMatchesHashesDoesNotCoverTheirKeys(t *testing.T) {
 	if status, resp := tenant.REST("PUT", "/api/v1/policies/key-p/clients", body); status != http.StatusForbidden {
 		t.Errorf("got %d %v, want 403", status, resp)
 	}
+}
+
+func TestAssignmentOfUnknownFieldOnlyRestrictsClientOfThatName(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("p", "region", "")
+	s.assign("p", "*", "")
+	s.must("POST", "policies", `{"name":"premium","scope":"region","rate_limit":9,"time_window":1,"priority":1}`)
+	s.assign("p", "eu", `,"field":"any"`+unlimitedField)
+	s.assign("p", "us", `,"field":"any","override_rate_limit":9`)
+	s.assign("premium", "asia", `,"field":"any"`)
+	s.assign("p", "mallory", `,"field":"any"`+blockedField)
+
+	for _, name := range []string{"eu", "us", "asia"} {
+		s.wantAllowed(2, fmt.Sprintf(`"region":%q`, name))
+		s.wantAllowed(1, fmt.Sprintf(`"region":"not-%s","client_id":%[1]q`, name))
+	}
+	s.wantAllowed(0, `"region":"other","client_id":"mallory"`)
+}
+
+func TestAddressDoesNotBecomeClientWhenScopeChanges(t *testing.T) {
+	s := newRESTClient(t)
+	s.createPolicy("p", "ip", "")
+	s.assign("p", "*", "")
+	s.assign("p", "203.0.113.7", unlimitedField)
+	s.changeAsOlderNode(catalog.OpAssign, "p", "2001:db8::1", "ann")
+
+	s.must("PATCH", "policies/p", `{"scope":"client"}`)
+	s.wantAllowed(1, `"client_id":"203.0.113.7"`)
+	s.wantAllowed(1, `"client_id":"2001:db8::1"`)
+	s.wantAllowed(2, `"client_id":"ann"`)
+
+	s.must("PATCH", "policies/p", `{"scope":"ip"}`)
+	s.wantAllowed(2, `"ip":"203.0.113.7"`)
+}
+
+func TestAPIKeysAreHashedInPolicyThatNoLongerCountsByThem(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := newRESTClient(t)
+		s.createPolicy("p", "api_key", "")
+		s.assign("p", "*", "")
+		s.changeAsOlderNode(catalog.OpAssign, "p", "secret-1", "secret-2")
+		s.must("PATCH", "policies/p", `{"scope":"client"}`)
+		s.changeAsOlderNode(catalog.OpAssign, "p", "ann")
+
+		go (&policies{node: s.Cluster}).hashPlainKeys(t.Context(), serve.CatalogGroup, nil)
+		time.Sleep(3 * hashingInterval)
+		s.wantNotStored("secret")
+		s.wantAllowed(2, `"client_id":"secret-2"`)
+		if list := fmt.Sprint(s.must("GET", "policies/p/clients", "")); !strings.Contains(list, "ann") {
+			t.Errorf("got %s, want ann", list)
+		}
+	})
 }

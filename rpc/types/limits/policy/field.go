@@ -16,7 +16,8 @@ import (
 const (
 	FieldClient = "client"
 	FieldAPIKey = "api_key"
-	// FieldAny stands for all of a policy's Fields. It is stored as an empty field.
+	// FieldAny stands for all of a policy's Fields, but for the client only if the assignment relaxes no limit. It is stored as an
+	// empty field.
 	FieldAny = "any"
 )
 

@@ -69,13 +69,16 @@ type index struct {
 	all      []everyoneRule
 	// blocksEveryone is set if one of these assignments is a block.
 	blocksEveryone bool
+	// hasFields is set if the cluster has catalog.FieldsLevel, so that an assignment can name the client as its field.
+	hasFields bool
 }
 
-// compile builds the index of policies. everyone lists the assignments to every client.
-func compile(policies []catalog.Policy, everyone []catalog.Assignment, hasExactWindows bool) *index {
+// compile builds the index of policies. everyone lists the assignments to every client, and level is the cluster's feature level.
+func compile(policies []catalog.Policy, everyone []catalog.Assignment, level int) *index {
 	idx := &index{
 		byNumber: make(map[uint32]*rule, len(policies)), byName: make(map[string]*rule, len(policies)),
 		exact: make(map[string][]everyoneRule), prefixes: make(map[string][]everyoneRule),
+		hasFields: level >= catalog.FieldsLevel,
 	}
 
 	for i := range policies {
@@ -89,7 +92,7 @@ func compile(policies []catalog.Policy, everyone []catalog.Assignment, hasExactW
 		}
 
 		r := &rule{policy: p, params: params, zone: zone, scope: scope, prefix: strings.HasSuffix(p.Resource, "*"), specificity: specificity(p.Resource)}
-		r.hasExactWindow = hasExactWindows && params.Algorithm == limits.SlidingWindow
+		r.hasExactWindow = level >= exactWindowsLevel && params.Algorithm == limits.SlidingWindow
 		if r.class = scope; p.Shadow {
 			r.class |= 1 << len(dimNames)
 		}

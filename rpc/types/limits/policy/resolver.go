@@ -59,8 +59,8 @@ type Resolver struct {
 	networks networks
 	// hasHashOfUnknownField is true if catalog.AnyHashOfUnknownField may be. Only refresh uses it.
 	hasHashOfUnknownField bool
-	// hasExactWindows is true once the cluster has exactWindowsLevel. Only refresh uses it.
-	hasExactWindows bool
+	// level is the cluster's feature level. Only refresh uses it.
+	level int
 	// restoring is true while limits are being restored from a backup. Resolve then fails, because a missing policy would
 	// otherwise look like no limit.
 	restoring atomic.Bool
@@ -137,13 +137,15 @@ func (r *Resolver) refresh() error {
 	// Invalidate the cached assignments that changed. The index needs rebuilding only if a policy, an assignment to
 	// every client or the feature level changed.
 	rebuild := reloadAll
-	if !r.hasExactWindows {
+	if r.level < fsm.Level {
 		t, found, err := catalog.ReadTopology(reader, nil)
 		if err != nil {
 			return err
 		}
-		r.hasExactWindows = found && t.Level() >= exactWindowsLevel
-		rebuild = rebuild || r.hasExactWindows
+		if found && t.Level() > r.level {
+			r.level = t.Level()
+			rebuild = true
+		}
 	}
 
 	r.mu.Lock()
@@ -183,7 +185,7 @@ func (r *Resolver) rebuild(reader kv.Reader) error {
 		return err
 	}
 
-	r.index.Store(compile(policies, everyone, r.hasExactWindows))
+	r.index.Store(compile(policies, everyone, r.level))
 	return nil
 }
 

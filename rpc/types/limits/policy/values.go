@@ -1,6 +1,7 @@
 package policy
 
 import (
+	"cmp"
 	"math/bits"
 	"net/netip"
 	"slices"
@@ -230,7 +231,7 @@ func (r *Resolver) clientAssignments(idx *index, client string) ([]catalog.Assig
 	// Assignments to other fields remain if their policy's scope has changed.
 	list, err := r.assignments(client)
 	for i := range list {
-		if list[i].Field != "" && list[i].Field != FieldClient {
+		if !idx.matchesField(&list[i], dimClient) {
 			return slices.DeleteFunc(slices.Clone(list), func(a catalog.Assignment) bool { return !idx.matchesField(&a, dimClient) }), nil
 		}
 	}
@@ -286,5 +287,32 @@ func (idx *index) matchesField(a *catalog.Assignment, field int) bool {
 	if a.Field != "" && a.Field != dimNames[bits.TrailingZeros(uint(field))] {
 		return false
 	}
+
+	// A name of unknown field may be that of a key, a region or a resource. A user who picks it as a client ID must gain nothing.
+	isAmbiguous := a.Field == "" && rule.valueFields()&^dimIP != 0
+	if field == dimClient && isAmbiguous && idx.hasFields {
+		return !idx.relaxes(rule, a)
+	}
 	return field == dimClient || rule.valueFields()&field != 0
+}
+
+// relaxes reports whether assignment a to r can allow more than a check gets without it, from the assignment of r to every client or
+// from that of a policy which r outranks.
+func (idx *index) relaxes(r *rule, a *catalog.Assignment) bool {
+	if a.Blocked || a.Unlimited {
+		return a.Unlimited
+	}
+
+	own := r.paramsUnder(a)
+	return slices.ContainsFunc(idx.byValue, func(other *rule) bool {
+		if other.everyone == nil || other.everyone.Unlimited || !other.policy.Active {
+			return false
+		}
+
+		isReplaced := other == r || (Compete(r.policy, other.policy) && Outranks(r.policy, a, other.policy, other.everyone))
+		usual := other.paramsUnder(other.everyone)
+		isFaster := float64(own.Rate)*float64(usual.Window) > float64(usual.Rate)*float64(own.Window)
+		hasLargerBurst := cmp.Or(own.Burst, own.Rate) > cmp.Or(usual.Burst, usual.Rate)
+		return isReplaced && (other.everyone.Blocked || isFaster || hasLargerBurst)
+	})
 }
