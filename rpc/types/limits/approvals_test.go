@@ -1,10 +1,11 @@
-package audit_test
+package limits
 
 import (
 	"bytes"
 	"compress/flate"
 	"crypto/sha256"
 	"fmt"
+	"net/http"
 	"strings"
 	"testing"
 	"testing/synctest"
@@ -17,13 +18,16 @@ import (
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
 	state "github.com/holdfastdb/holdfast/fsm/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/approvals"
+	"github.com/holdfastdb/holdfast/rpc/security/audit"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
 // requestAsOlderNode stores a request to block an API key in the first revision of the first policy, as a node below
 // catalog.FieldsLevel does.
-func (w *testCluster) requestAsOlderNode(policy, key string) {
-	w.t.Helper()
+func (s restClient) requestAsOlderNode(policy, key string) {
+	s.t.Helper()
 	plain, _ := proto.Marshal(&limitspb.AssignClientsRequest{PolicyId: policy, ClientIds: []string{key}, Blocked: true})
 	var packed bytes.Buffer
 	deflate, _ := flate.NewWriter(&packed, flate.DefaultCompression)
@@ -44,30 +48,37 @@ func (w *testCluster) requestAsOlderNode(policy, key string) {
 	}
 
 	synctest.Wait() // no background job may write at the older level
-	w.SetCatalogLevel(catalog.FieldsLevel - 1)
-	defer w.SetCatalogLevel(fsm.Level)
-	if _, err := serve.ExecuteInCatalog[pb.ApprovalRef](w.t.Context(), w.Cluster, state.TypeID, state.OpRequest, stored); err != nil {
-		w.t.Fatal(err)
+	s.SetCatalogLevel(catalog.FieldsLevel - 1)
+	defer s.SetCatalogLevel(fsm.Level)
+	if _, err := serve.ExecuteInCatalog[pb.ApprovalRef](s.t.Context(), s.Cluster, state.TypeID, state.OpRequest, stored); err != nil {
+		s.t.Fatal(err)
 	}
 }
 
 func TestRequestOfOlderLevelLosesItsAPIKeysAndCanBeApprovedUnlessItsTargetChanged(t *testing.T) {
-	run(t, func(t *testing.T, w *testCluster) {
-		w.do(`POST policies {"name":"shop","scope":"api_key","rate_limit":1,"time_window":1}`,
-			`PUT policies/shop/clients {"client_ids":["secret-changed"]}`, `POST protections {"kind":"policy","pattern":"shop"}`)
-		w.requestAsOlderNode("shop", "secret-new")
-		w.requestAsOlderNode("shop", "secret-changed")
-		time.Sleep(3 * time.Second)
+	synctest.Test(t, func(t *testing.T) {
+		s := restClient{servetest.New(t, nil, Type, approvals.Type, audit.Type), t}
+		defer s.Close()
 
-		got := fmt.Sprint(w.do("GET approvals/1"), w.do("GET approvals/2"))
-		if strings.Contains(got, "secret") || !strings.Contains(got, catalog.KeyHash("secret-new")) {
+		s.createPolicy("shop", "api_key", "")
+		s.assign("shop", "secret-changed", "")
+		s.requestAsOlderNode("shop", "secret-new")
+		s.requestAsOlderNode("shop", "secret-changed")
+
+		go (&policies{node: s.Cluster, table: s.Conn.Table}).hashPlainKeys(t.Context(), serve.CatalogGroup, nil)
+		time.Sleep(3 * hashingInterval)
+		s.wantNotStored("secret")
+		if got := fmt.Sprint(s.must("GET", "approvals/1", "")); strings.Contains(got, "secret") {
 			t.Errorf("got %s, want only hashes", got)
 		}
 
-		w.expect(w.bob, "", approveFirst)
-		w.expect(w.bob, "CONFLICT", "POST approvals/2/approve {}")
-		if got := w.do(`POST ratelimit/check {"api_key":"secret-changed"}`); got["allowed"] != true {
-			t.Errorf("got %v, want no block", got)
+		bob := s.As(servetest.Principal(t, "bob", "admin"))
+		for i, want := range []int{http.StatusOK, http.StatusConflict} {
+			if status, resp := bob.REST("POST", fmt.Sprintf("/api/v1/approvals/%d/approve", i+1), "{}"); status != want {
+				t.Errorf("request %d: got %d %v, want %d", i+1, status, resp, want)
+			}
 		}
+		s.wantAllowed(0, `"api_key":"secret-new"`)
+		s.wantAllowed(1, `"api_key":"secret-changed"`)
 	})
 }
