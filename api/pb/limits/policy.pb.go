@@ -854,8 +854,9 @@ type AssignClientsRequest struct {
 	// An API key is stored and shown only as its hash: "key-sha256:" and 64 hex digits. That hash is accepted in place of the key.
 	ClientIds []string `protobuf:"bytes,2,rep,name=client_ids,json=clientIds,proto3" json:"client_ids,omitempty"`
 	// The field of a check that client_ids are compared with: client or, if the policy does not count by client, one of api_key,
-	// region and resource that is in its scope. "any" stands for all of these. The default is the first of them that the policy
-	// counts by, and otherwise client. In a policy that counts by ip, an address or a network is always compared with ip.
+	// region and resource that is in its scope. "any" stands for all of these, but gives a client id no exemption or higher limit
+	// unless the policy counts by client. The default is the first of them that the policy counts by, and otherwise client.
+	// In a policy that counts by ip, an address or a network is always compared with ip.
 	Field string `protobuf:"bytes,11,opt,name=field,proto3" json:"field,omitempty"`
 	// Rate, burst and priority for these clients, instead of the policy's.
 	OverrideRateLimit     *uint32 `protobuf:"varint,3,opt,name=override_rate_limit,json=overrideRateLimit,proto3,oneof" json:"override_rate_limit,omitempty"`

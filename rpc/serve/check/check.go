@@ -103,8 +103,16 @@ func (c *Fields) Text(field, value string) string {
 // Between checks that value is in the range [lo, hi].
 func (c *Fields) Between(field string, value, lo, hi float64) {
 	if math.IsNaN(value) || value < lo || value > hi {
-		c.Failf("%s is %v: use a value from %s to %s", field, value, strconv.FormatFloat(lo, 'f', -1, 64), strconv.FormatFloat(hi, 'f', -1, 64))
+		c.Failf("%s is %s: use a value from %s to %s", field, decimal(value), decimal(lo), decimal(hi))
 	}
+}
+
+// decimal formats a number with an exponent only if it is very large or very small, as JSON does.
+func decimal(value float64) string {
+	if size := math.Abs(value); size >= 1e21 || size < 1e-6 {
+		return strconv.FormatFloat(value, 'g', -1, 64)
+	}
+	return strconv.FormatFloat(value, 'f', -1, 64)
 }
 
 // AtMost checks that n does not exceed limit. unit is what n counts, such as "bytes".
