@@ -8,7 +8,8 @@ import (
 )
 
 // rowOverhead is the approximate memory that a cached row uses in addition to the size of its encoding, in bytes.
-const rowOverhead = 256
+// It allows for a key of up to shortKeyBytes.
+const rowOverhead, shortKeyBytes = 256, 128
 
 // rowCache is a write-back cache of decoded rows. It belongs to a Machine and is not safe for concurrent use. Which rows
 // are cached does not affect any outcome (invariant I1 in doc.go).
@@ -39,6 +40,9 @@ type cachedRow struct {
 	unstored   bool // neither the store nor a batch has the key, so a deletion need not be written
 }
 
+// memory returns the approximate number of bytes that the row uses in the cache.
+func (r *cachedRow) memory() int { return rowOverhead + max(len(r.key)-shortKeyBytes, 0) + r.size }
+
 // typeRows is the part of the cache that belongs to one data type.
 type typeRows struct {
 	young, old  generation
@@ -64,14 +68,14 @@ func newGeneration(rows int) generation { return generation{byKey: make(map[stri
 func (g *generation) add(r *cachedRow) {
 	g.byKey[r.key] = r
 	g.order = append(g.order, r)
-	g.bytes += rowOverhead + r.size
+	g.bytes += r.memory()
 }
 
 // newest returns a generation with as many of the most recently added rows as fit into the given size.
 func (g *generation) newest(bytes int) generation {
 	kept := newGeneration(0)
 	for _, r := range slices.Backward(g.order) {
-		if kept.bytes+rowOverhead+r.size > bytes {
+		if kept.bytes+r.memory() > bytes {
 			break
 		}
 		kept.add(r)

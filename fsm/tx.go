@@ -34,6 +34,8 @@ type Tx struct {
 	level  int
 	op     int
 	key    []byte // scratch
+
+	resultBytes int
 }
 
 // Now returns the shard time of the entry being applied.
@@ -53,6 +55,10 @@ func (tx *Tx) Level() int { return tx.level }
 
 // Op returns the position of the operation in its entry, starting at 0. The pair (Index, Op) is unique within a shard.
 func (tx *Tx) Op() int { return tx.op }
+
+// ResultBytes returns the encoded size of the results that the earlier commands of the same frame have returned. A shard stores those
+// results, so a command whose result can be far larger than its request must limit their total, for example by returning FrameFull.
+func (tx *Tx) ResultBytes() int { return tx.resultBytes }
 
 // fullKey returns key prefixed with the type's number. The result is valid until the next call.
 func (tx *Tx) fullKey(key []byte) []byte {

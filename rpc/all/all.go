@@ -15,6 +15,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
 	"github.com/holdfastdb/holdfast/rpc/types/files"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
+	"github.com/holdfastdb/holdfast/rpc/types/kv"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics"
@@ -43,6 +44,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		activity.Type,
 		metrics.Type,
 		suggest.Type,
+		kv.Type,
 		users.Type, approvals.Type, audit.Type, keys.Type(credentials),
 	}
 

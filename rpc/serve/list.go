@@ -21,6 +21,9 @@ type ListRequest interface {
 // maxKeySentinel sorts after every valid UTF-8 string.
 const maxKeySentinel = "\xff"
 
+// maxListedKeyBytes is the length of the longest key that List can page through.
+const maxListedKeyBytes = 4 << 10
+
 // List reads one page of a table whose keys are resource names, merging the rows of all shards. It calls add for each
 // row in key order, and returns the next page token, or "" after the last page.
 //
@@ -35,7 +38,7 @@ func List[T any, P message.Pointer[T]](ctx context.Context, n Node, query fsm.Ca
 		return "", err
 	}
 
-	if err := CheckText("prefix", req.GetPrefix()); err != nil {
+	if err := CheckLongText("prefix", req.GetPrefix(), maxListedKeyBytes); err != nil {
 		return "", err
 	}
 
@@ -43,7 +46,7 @@ func List[T any, P message.Pointer[T]](ctx context.Context, n Node, query fsm.Ca
 	if err != nil {
 		return "", ErrPageToken
 	}
-	if len(from) > MaxFieldBytes+1 { // a token is the last key of the previous page plus a NUL
+	if len(from) > maxListedKeyBytes+1 { // a token is the last key of the previous page plus a NUL
 		return "", ErrPageToken
 	}
 

@@ -25,6 +25,7 @@ var notUserIDs = map[access.Area][]protoreflect.Name{
 	"flags":    {"owner"}, // the team that maintains a flag
 	"queues":   {"workflow_id"},
 	"counters": {"key"},
+	"kv":       {"key"},
 }
 
 // purgeDelays has the documented time for which rows of a type may still contain the id of an erased user.
