@@ -18,6 +18,7 @@
 //   - [flags]: feature flags, with an OpenFeature provider in flags/provider and a test double in flags/flagstest
 //   - [queues]: background tasks, workers, schedules and workflows
 //   - [counters]: atomic counters
+//   - [kv]: key-value entries, which Redis clients can use too
 //   - [notifications]: push, e-mail, SMS and inboxes
 //   - [files]: uploads and downloads
 //   - [activity]: product analytics
@@ -76,6 +77,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/kv"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/metrics"
@@ -205,6 +207,9 @@ func (c *Client) Queues() *queues.Service { return queues.New(c.conn) }
 
 // Counters returns the API of counters.
 func (c *Client) Counters() *counters.Service { return counters.New(c.conn) }
+
+// KV returns the API of key-value entries, for database 0.
+func (c *Client) KV() *kv.Service { return kv.New(c.conn) }
 
 // Notifications returns the API of notifications.
 func (c *Client) Notifications() *notifications.Service { return notifications.New(c.conn) }
