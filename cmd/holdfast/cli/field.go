@@ -72,7 +72,7 @@ func (f *field) Type() string {
 		return f.Kind().String() + "s"
 	case f.Kind() == protoreflect.EnumKind:
 		return strings.Join(enumNames(f.Enum()), "|")
-	case strings.HasSuffix(name, "_at_ms") || (f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp"):
+	case strings.HasSuffix(name, "_at_ms") || isTimestamp(f):
 		return "time"
 	case f.seconds || strings.HasSuffix(name, "_ms"):
 		return "duration"
@@ -81,6 +81,10 @@ func (f *field) Type() string {
 	}
 
 	return f.Kind().String()
+}
+
+func isTimestamp(f protoreflect.FieldDescriptor) bool {
+	return f.Message() != nil && f.Message().FullName() == "google.protobuf.Timestamp"
 }
 
 // isSize reports whether a field with this name is a number of bytes.
@@ -241,8 +245,8 @@ func enumNames(e protoreflect.EnumDescriptor) (names []string) {
 	return names
 }
 
-// fieldText formats a field's JSON value for a table.
-func fieldText(name string, value any) string {
+// fieldText formats a field's JSON value for a table. The field decides the format, because a key or a title may look like anything.
+func fieldText(f protoreflect.FieldDescriptor, value any) string {
 	switch value.(type) {
 	case nil:
 		return ""
@@ -251,14 +255,17 @@ func fieldText(name string, value any) string {
 		return string(b)
 	}
 
+	// Control characters could break the table or inject terminal escapes, and spaces at either end would be invisible.
 	text := fmt.Sprint(value)
-	if strings.ContainsFunc(text, unicode.IsControl) { // these could break the table or inject terminal escapes
+	if strings.ContainsFunc(text, unicode.IsControl) || text != strings.TrimSpace(text) {
 		return strconv.Quote(text)
 	}
 
-	if at, err := time.Parse(time.RFC3339, text); err == nil {
+	if at, err := time.Parse(time.RFC3339, text); err == nil && isTimestamp(f) {
 		return at.Format(time.RFC3339) // without fractions of a second
 	}
+
+	name := string(f.Name())
 	if bytes, err := strconv.ParseFloat(text, 64); err == nil && bytes > 0 && isSize(name) {
 		return FormatBytes(bytes)
 	}

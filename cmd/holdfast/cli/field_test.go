@@ -137,16 +137,18 @@ func TestFieldTextInTables(t *testing.T) {
 		value any
 		want  string
 	}{
-		{"code", "abc", "abc"},
-		{"code", nil, ""},
+		{"long_url", "abc", "abc"},
+		{"long_url", nil, ""},
+		{"long_url", "2026-01-31T00:00:00.000Z", "2026-01-31T00:00:00.000Z"},
+		{"long_url", "abc ", `"abc "`},
 		{"expires_at_ms", "1769817600000", "2026-01-31T00:00:00Z"},
 		{"expires_at_ms", "0", ""},
 		{"starts_at", "2026-01-31T00:00:00.123456Z", "2026-01-31T00:00:00Z"},
 		{"idle_timeout_ms", "90000", "1m30s"},
-		{"active", true, "true"},
+		{"off", true, "true"},
 		{"tags", []any{"a", "b"}, `["a","b"]`},
 	} {
-		if got := fieldText(tt.name, tt.value); got != tt.want {
+		if got := fieldText(newField(newAllKindsMessage(t), tt.name), tt.value); got != tt.want {
 			t.Errorf("%s %v is shown as %q, want %q", tt.name, tt.value, got, tt.want)
 		}
 	}

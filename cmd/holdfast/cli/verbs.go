@@ -147,7 +147,7 @@ func (c *CLI) printResponse(v *RPCCommand, response proto.Message, list string) 
 		return c.PrintValue(json.RawMessage(b), v.Table(response))
 	}
 
-	t, err := messageTable(b, list, v.Columns)
+	t, err := messageTable(v, response.ProtoReflect().Descriptor(), b, list)
 	if err != nil {
 		return err
 	}
@@ -221,9 +221,10 @@ func findListWithColumns(response protoreflect.MessageDescriptor, columns []stri
 	panic(fmt.Sprintf("message %s does not have the fields %v", response.FullName(), columns))
 }
 
-// messageTable builds a table from a JSON response. It has a row for each message in the repeated field named by list, or a single row
-// for the response itself if list is "".
-func messageTable(response []byte, list string, columns []string) (*Table, error) {
+// messageTable builds the table of a command from the JSON of its response, which is a message of the given type. It has a row for each
+// message in the repeated field named by list, or a single row for the response itself if list is "".
+func messageTable(v *RPCCommand, message protoreflect.MessageDescriptor, response []byte, list string) (*Table, error) {
+	columns := v.Columns
 	if len(columns) == 0 {
 		return TextTable("done"), nil
 	}
@@ -236,6 +237,7 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	rows := []any{all}
 	if list != "" {
 		rows = all[list].([]any)
+		message = message.Fields().ByTextName(list).Message()
 	}
 
 	t := &Table{}
@@ -247,12 +249,16 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 		cells := make([]string, len(columns))
 		for i, name := range columns {
 			values := row.(map[string]any)
+			fields := message.Fields()
 			if parent, field, isNested := strings.Cut(name, "."); isNested {
 				values, _ = values[parent].(map[string]any) // nil if the message is absent
+				fields = fields.ByTextName(parent).Message().Fields()
 				name = field
 			}
 
-			cells[i] = fieldText(name, values[name])
+			if !v.Vertical || !isEmptyCollection(values[name]) {
+				cells[i] = fieldText(fields.ByTextName(name), values[name])
+			}
 			if encoded, _ := values[name+"_base64"].(string); encoded != "" { // bytes that RPCCommand.Rewrite cannot show as JSON
 				cells[i] = "base64:" + encoded
 			}
@@ -265,11 +271,22 @@ func messageTable(response []byte, list string, columns []string) (*Table, error
 	return t, nil
 }
 
+// isEmptyCollection reports whether a decoded JSON value is [] or {}.
+func isEmptyCollection(value any) bool {
+	switch value := value.(type) {
+	case []any:
+		return len(value) == 0
+	case map[string]any:
+		return len(value) == 0
+	}
+	return false
+}
+
 // verticalTable transposes the first row of t into one name-value row per column, and omits empty values.
 func verticalTable(t *Table) *Table {
 	lines := &Table{}
 	for i, name := range t.Header {
-		if cell := t.Rows[0][i]; cell != "" && cell != "[]" && cell != "{}" {
+		if cell := t.Rows[0][i]; cell != "" {
 			lines.Add(name, cell)
 		}
 	}
