@@ -1,6 +1,6 @@
 // Tests the store with the real express-rate-limit. It needs a running cluster: see README.md.
 import assert from "node:assert/strict";
-import { randomUUID } from "node:crypto";
+import { createHash, randomUUID } from "node:crypto";
 import { once } from "node:events";
 import { createServer } from "node:http";
 import { test } from "node:test";
@@ -10,6 +10,7 @@ import { rateLimit } from "express-rate-limit";
 import { HoldfastStore } from "./store.mjs";
 
 const urls = (process.env.HOLDFAST_URLS ?? "http://127.0.0.1:7480").split(",");
+const timeoutMs = 40_000; // generous, for a busy machine
 
 async function listen(t, handler) {
   const server = createServer(handler).listen(0, "127.0.0.1");
@@ -20,7 +21,7 @@ async function listen(t, handler) {
 
 // serve starts an application whose only client has a key with unusual characters.
 async function serve(t, store, options = {}) {
-  const limiter = rateLimit({ windowMs: 3_600_000, limit: 5, keyGenerator: () => key, store: new HoldfastStore({ urls, ...store }), ...options });
+  const limiter = rateLimit({ windowMs: 3_600_000, limit: 5, keyGenerator: () => key, store: new HoldfastStore({ urls, timeoutMs, ...store }), ...options });
   const app = express().use(limiter).get("/", (request, response) => response.send("hello"));
   return { url: await listen(t, app), limiter };
 }
@@ -76,4 +77,49 @@ test("a request whose response is lost counts once", async (t) => {
   assert.equal((await fetch(url)).status, 200);
   assert.equal((await limiter.getKey(key)).totalHits, 1);
   assert.ok(ttl <= 60, `the key is kept for ${ttl} seconds`);
+});
+
+test("every key has a limit of its own, however odd it is", async (t) => {
+  const long = "x".repeat(600);
+  const lookalike = "sha256:" + createHash("sha256").update(long, "utf16le").digest("hex");
+  const keys = [long, long + "y", lookalike, "é".repeat(300), "a\tb", "a\0", "a\u0085", "\ud800", "\ud801", "\ufffd", "😀", "", "..", "/../a", "a/add", 42];
+  const { url } = await serve(t, { prefix: randomUUID() + "/" }, { limit: 1, keyGenerator: (request) => keys[request.query.i] });
+  for (const status of [200, 429]) {
+    for (const i of keys.keys()) {
+      assert.equal((await fetch(`${url}?i=${i}`)).status, status, JSON.stringify(keys[i]));
+    }
+  }
+});
+
+test("a counter that an operator has set gets a window again", async (t) => {
+  const prefix = randomUUID();
+  const { url, limiter } = await serve(t, { prefix });
+  await fetch(`${urls[0]}/api/v1/counters/${encodeURIComponent(prefix + key)}`, { method: "PUT", body: '{"value": 0}' });
+  await fetch(url);
+  assert.ok((await limiter.getKey(key)).resetTime);
+});
+
+test("in an outage, requests do not wait for the cluster, and afterwards they are limited again", async (t) => {
+  let isDown = true;
+  let attempts = 0; // probes have no idempotency key
+  const proxy = await listen(t, async (request, response) => {
+    attempts += "idempotency-key" in request.headers;
+    if (isDown) {
+      return response.destroy();
+    }
+    const result = await fetch(urls[0] + request.url, { method: request.method, body: Buffer.concat(await request.toArray()) });
+    response.writeHead(result.status).end(await result.text());
+  });
+  const silent = { warn() {}, error() {} };
+  const { url } = await serve(t, { prefix: randomUUID(), urls: [proxy] }, { limit: 1, passOnStoreError: true, logger: silent });
+
+  assert.equal((await fetch(url)).status, 200);
+  attempts = 0;
+  for (let i = 0; i < 10; i++) {
+    assert.equal((await fetch(url)).status, 200);
+  }
+  assert.equal(attempts, 0);
+
+  isDown = false;
+  await until(async () => (await fetch(url)).status === 429);
 });
