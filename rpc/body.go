@@ -158,7 +158,7 @@ func (j jsonBody) decode(r io.Reader, m proto.Message) error {
 
 // neverIgnored lists the fields of responses that a PUT cannot take, and whose value would be lost if it ignored them.
 var neverIgnored = []protoreflect.Name{
-	"Counter.expires_at", "Webhook.paused", "Receiver.paused", "ExperimentResults.experiment", "ListClientsResponse.clients",
+	"Webhook.paused", "Receiver.paused", "ExperimentResults.experiment", "ListClientsResponse.clients",
 }
 
 // responseAsRequest converts the JSON of b.resource, which a client has read and sends back, to the JSON of the request m. It drops
@@ -329,10 +329,21 @@ func rejectsNull(f protoreflect.FieldDescriptor, method string, hasClear bool) b
 		return true
 	case f.Kind() == protoreflect.StringKind || f.Kind() == protoreflect.BytesKind:
 		return false
+	case method == http.MethodPut && isNumber(f) && !f.HasPresence(): // a quota would become 0, which means "unlimited"
+		return true
 	}
 
 	// A delta, a bound or a condition. JavaScript encodes NaN as null.
 	return f.HasPresence() && !proto.GetExtension(f.Options(), options.E_Nullable).(bool)
+}
+
+// isNumber reports whether f holds a single integer or floating-point number.
+func isNumber(f protoreflect.FieldDescriptor) bool {
+	switch f.Default().Interface().(type) {
+	case int32, int64, uint32, uint64, float32, float64:
+		return true
+	}
+	return false
 }
 
 // replaceBadItems returns the JSON object of m with a placeholder for each item of a batch that cannot be decoded, and with the errors

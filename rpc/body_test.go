@@ -12,6 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
+	keyspb "github.com/holdfastdb/holdfast/api/pb/admin/keys"
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
@@ -44,6 +45,8 @@ func TestNullMeansAbsentUnlessThatIsDangerous(t *testing.T) {
 	}{
 		{post, &counterspb.AddRequest{}, []string{`{"delta":null}`, `{"ttl":0}`, `{"ttl":"0.0"}`}, []string{`{}`, `{"delta":0,"min":0}`}},
 		{put, &counterspb.SetRequest{}, []string{`{"value":1,"ifValue":null}`, `{"value":null}`}, []string{`{"value":1,"if_value":0}`}},
+		{put, &keyspb.SetKeyQuotaRequest{}, []string{`{"requests_per_second":null}`}, []string{`{"requests_per_second":0}`}},
+		{post, &flagspb.RevertRequest{}, []string{`{"to_revision":null}`}, []string{`{}`}},
 		{post, &filespb.FileTicketRequest{}, []string{`{"max_bytes":0}`, `{"expires_in":0}`}, []string{`{"max_bytes":1}`}},
 		{post, &sessionspb.RevokeMatchingRequest{}, []string{`{"dry_run":null}`, `{"created_before":null}`, `{"ip_range":""}`}, []string{`{"next":""}`}},
 		{

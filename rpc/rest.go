@@ -70,12 +70,33 @@ func (s *Server) newREST(table *serve.Table, clock *timeskip.Clock) (http.Handle
 	}
 
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := checkUnconditional(r); err != nil {
+			writeProblem(w, r, serve.StatusOf(err))
+			return
+		}
+
 		if name := collectionOf(r.URL.Path); name != "" && !handWritten[name] { // saves a search of the mux
 			transcoded.ServeHTTP(w, r)
 			return
 		}
 		mux.ServeHTTP(w, r)
 	}), nil
+}
+
+// checkUnconditional rejects a write with a conditional header (RFC 9110, section 13). No write evaluates these headers, so it would be
+// executed although its condition does not hold.
+func checkUnconditional(r *http.Request) error {
+	if r.Method == http.MethodGet || r.Method == http.MethodHead || r.Method == http.MethodOptions {
+		return nil
+	}
+
+	for _, name := range []string{"If-Match", "If-None-Match", "If-Unmodified-Since"} {
+		if _, isSet := r.Header[name]; isSet {
+			return serve.Invalidf("the header %s is not supported in a %s: put the condition into a field of the request, "+
+				"such as if_absent or revision", name, r.Method)
+		}
+	}
+	return nil
 }
 
 // newGateway returns the handler for the routes of gRPC methods. A runtime.ServeMux tries all its routes in turn, so each collection gets

@@ -46,7 +46,6 @@ func newMessage(t *testing.T, d protoreflect.MessageDescriptor) proto.Message {
 func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 	// Before you add a field here, check that a PUT keeps its value. Otherwise it belongs in neverIgnored.
 	ignored := map[protoreflect.Name]string{
-		"Counter":   "expires_at",
 		"Retention": "partitions",
 		"Schedule":  "next_run_at, last_run_at, updated_at, restored, author, skipped_runs, last_skipped_at",
 		"Queue": "depth, backlog, ready_by_priority, oldest_ready_seconds, types, totals, rates, wait_seconds, run_seconds, " +
@@ -113,7 +112,7 @@ func TestPutIgnoresNothingThatMatters(t *testing.T) {
 		{schedule, `{"crom":"@daily","author":"a"}`, ""},
 		{schedule, `{"cron":"@daily","author":"a"`, ""},
 		{counter, `{"value":"7","expires_at":null}`, `{"value":7}`},
-		{counter, `{"value":"7","expires_at":"2030-01-01T00:00:00Z"}`, ""},
+		{counter, `{"value":"7","expires_at":"2030-01-01T00:00:00Z"}`, `{"value":7,"expires_at":"2030-01-01T00:00:00Z"}`},
 		{"session-policies/{type=*}", `{"revision":3,"updated_at":null}`, `{"expected_revision":3}`},
 		{"flag-webhooks/{project=*}/{name=*}", `{"author":"a","paused":true}`, ""},
 		{"logout-receivers/{name=*}", `{"author":"a","paused":true}`, ""},

@@ -2688,7 +2688,7 @@ var File_holdfast_flags_v1_flags_proto protoreflect.FileDescriptor
 
 const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\"\xa4\x02\n" +
+	"\x1dholdfast/flags/v1/flags.proto\x12\x11holdfast.flags.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\"\xa4\x02\n" +
 	"\x04Item\x12\x12\n" +
 	"\x04kind\x18\x01 \x01(\tR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12\x1e\n" +
@@ -2756,12 +2756,12 @@ const file_holdfast_flags_v1_flags_proto_rawDesc = "" +
 	"\x04lift\x18\x05 \x01(\bR\x04lift\x12%\n" +
 	"\brevision\x18\x06 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01\x12\x1c\n" +
 	"\x06reason\x18\a \x01(\tB\x04\x88\xc3$\x01R\x06reasonB\v\n" +
-	"\t_revision\"\xd8\x01\n" +
+	"\t_revision\"\xdc\x01\n" +
 	"\rRevertRequest\x12\x1e\n" +
 	"\aproject\x18\x01 \x01(\tB\x04\x88\xc3$\x06R\aproject\x12\x16\n" +
 	"\x03env\x18\x02 \x01(\tB\x04\x88\xc3$\x06R\x03env\x12\x16\n" +
-	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12%\n" +
-	"\vto_revision\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\n" +
+	"\x03key\x18\x03 \x01(\tB\x04\x88\xc3$\x02R\x03key\x12)\n" +
+	"\vto_revision\x18\x04 \x01(\rB\b\x88\xc3$\x01\xd0\xc3$\x01R\n" +
 	"toRevision\x12%\n" +
 	"\brevision\x18\x05 \x01(\rB\x04\x88\xc3$\x01H\x00R\brevision\x88\x01\x01\x12\x1c\n" +
 	"\x06reason\x18\x06 \x01(\tB\x04\x88\xc3$\x01R\x06reasonB\v\n" +
