@@ -323,6 +323,8 @@ func rejectsNull(f protoreflect.FieldDescriptor, method string, hasClear bool) b
 		return true
 	case f.Name() == "dry_run": // the change would be made
 		return true
+	case strings.HasPrefix(f.TextName(), "if_"), f.Name() == "keep_ttl": // the condition or the expiry would be dropped
+		return true
 	case f.Message() != nil && !f.IsList() && !f.IsMap(): // responses have null for an unset time or object
 		return false
 	case method == http.MethodPut && hasClear: // a partial update: the client may expect null to remove the setting

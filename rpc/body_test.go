@@ -16,6 +16,7 @@ import (
 	counterspb "github.com/holdfastdb/holdfast/api/pb/counters"
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
 	flagspb "github.com/holdfastdb/holdfast/api/pb/flags"
+	kvpb "github.com/holdfastdb/holdfast/api/pb/kv"
 	limitspb "github.com/holdfastdb/holdfast/api/pb/limits"
 	linkspb "github.com/holdfastdb/holdfast/api/pb/links"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -45,6 +46,7 @@ func TestNullMeansAbsentUnlessThatIsDangerous(t *testing.T) {
 	}{
 		{post, &counterspb.AddRequest{}, []string{`{"delta":null}`, `{"ttl":0}`, `{"ttl":"0.0"}`}, []string{`{}`, `{"delta":0,"min":0}`}},
 		{put, &counterspb.SetRequest{}, []string{`{"value":1,"ifValue":null}`, `{"value":null}`}, []string{`{"value":1,"if_value":0}`}},
+		{put, &kvpb.SetRequest{}, []string{`{"if_value":null}`, `{"if_absent":null}`, `{"keep_ttl":null}`}, []string{`{"if_absent":false}`}},
 		{put, &keyspb.SetKeyQuotaRequest{}, []string{`{"requests_per_second":null}`}, []string{`{"requests_per_second":0}`}},
 		{post, &flagspb.RevertRequest{}, []string{`{"to_revision":null}`}, []string{`{}`}},
 		{post, &filespb.FileTicketRequest{}, []string{`{"max_bytes":0}`, `{"expires_in":0}`}, []string{`{"max_bytes":1}`}},

@@ -34,20 +34,23 @@ type Counter struct {
 	ExpiresAt time.Time
 }
 
-// Change is the result of Add or Set: the state of the counter after the call, and whether the call was applied.
+// Change is the result of Add, Set or Expire: the state of the counter after the call, and whether the call was applied.
 type Change struct {
 	Counter
-	// Applied is false if a Min, Max or IfValue condition was not met, in which case the counter is unchanged.
+	// Applied is false if a condition was not met, or if Expire found no counter. The counter is then unchanged.
 	Applied bool
 }
 
 // AddOptions are the optional arguments of [Service.Add].
 type AddOptions struct {
 	// Min and Max are inclusive bounds for the sum. If it is outside them, the counter is unchanged and Change.Applied is false.
+	// A counter that is already out of bounds may always take a step towards them.
 	Min, Max *int64
-	// TTL is the time until the counter expires. It applies only if this call creates the counter. By default,
+	// TTL is the time until the counter expires. It applies only if the counter has no expiry yet. By default,
 	// the counter does not expire.
 	TTL time.Duration
+	// ExpiresAt is an alternative to TTL. With a time in the past, the counter expires at once.
+	ExpiresAt time.Time
 }
 
 // SetOptions are the optional arguments of [Service.Set].
@@ -55,8 +58,24 @@ type SetOptions struct {
 	// IfValue makes the call a compare-and-swap: if the counter has another value, it is unchanged and Change.Applied is false. 0 also
 	// matches a counter that does not exist.
 	IfValue *int64
+	// IfAbsent sets the counter only if it does not exist. A counter that has reached 0 exists. It is an alternative to IfValue.
+	IfAbsent bool
 	// TTL is the time until the counter expires. By default, it does not expire, even if it had a TTL before.
 	TTL time.Duration
+	// ExpiresAt is an alternative to TTL. With a time in the past, the counter expires at once.
+	ExpiresAt time.Time
+	// KeepTTL keeps the expiry that the counter has. It is an alternative to TTL and ExpiresAt.
+	KeepTTL bool
+}
+
+// Expiry is the argument of [Service.Expire]. Set exactly one field.
+type Expiry struct {
+	// TTL is the time from now until the counter expires.
+	TTL time.Duration
+	// ExpiresAt is the time at which it expires. With a time in the past, it expires at once.
+	ExpiresAt time.Time
+	// Persist removes the expiry.
+	Persist bool
 }
 
 // ListOptions are the optional arguments of [Service.List].
@@ -80,16 +99,28 @@ func (s *Service) Add(ctx context.Context, key string, delta int64, opts *AddOpt
 		opts = &AddOptions{}
 	}
 
-	return s.change(ctx, pb.OpAdd, &pb.AddRequest{Key: key, Delta: &delta, Min: opts.Min, Max: opts.Max, Ttl: conn.FloatSeconds(opts.TTL)})
+	return s.change(ctx, pb.OpAdd, &pb.AddRequest{
+		Key: key, Delta: &delta, Min: opts.Min, Max: opts.Max, Ttl: conn.FloatSeconds(opts.TTL), ExpiresAt: conn.Timestamp(opts.ExpiresAt),
+	})
 }
 
-// Set creates or replaces a counter, including its TTL.
+// Set creates or replaces a counter, including its expiry unless SetOptions.KeepTTL is set.
 func (s *Service) Set(ctx context.Context, key string, value int64, opts *SetOptions) (Change, error) {
 	if opts == nil {
 		opts = &SetOptions{}
 	}
 
-	return s.change(ctx, pb.OpSet, &pb.SetRequest{Key: key, Value: &value, IfValue: opts.IfValue, Ttl: conn.FloatSeconds(opts.TTL)})
+	return s.change(ctx, pb.OpSet, &pb.SetRequest{
+		Key: key, Value: &value, IfValue: opts.IfValue, IfAbsent: opts.IfAbsent,
+		Ttl: conn.FloatSeconds(opts.TTL), ExpiresAt: conn.Timestamp(opts.ExpiresAt), KeepTtl: opts.KeepTTL,
+	})
+}
+
+// Expire changes only the expiry of a counter. If the counter does not exist, it is not created, and Change.Applied is false.
+func (s *Service) Expire(ctx context.Context, key string, expiry Expiry) (Change, error) {
+	return s.change(ctx, pb.OpExpire, &pb.ExpireRequest{
+		Key: key, Ttl: conn.FloatSeconds(expiry.TTL), ExpiresAt: conn.Timestamp(expiry.ExpiresAt), Persist: expiry.Persist,
+	})
 }
 
 func (s *Service) change(ctx context.Context, number uint32, req conn.RoutedRequest) (Change, error) {
@@ -112,6 +143,21 @@ func (s *Service) Get(ctx context.Context, key string) (*Counter, error) {
 	return counterOf(resp), nil
 }
 
+// GetBatch returns up to 1,000 counters in the order of their keys. Each is read as by [Service.Get], but together they are not a
+// consistent snapshot. An invalid key gets an empty Counter and a warning; if no key is valid, the error is a client.ErrInvalid.
+func (s *Service) GetBatch(ctx context.Context, keys ...string) ([]*Counter, error) {
+	resp, err := pb.NewCountersClient(s.c.Retrying()).BatchGet(ctx, &pb.BatchGetRequest{Keys: keys})
+	if err != nil {
+		return nil, err
+	}
+
+	counters := make([]*Counter, len(resp.Counters))
+	for i, c := range resp.Counters {
+		counters[i] = counterOf(c)
+	}
+	return counters, nil
+}
+
 // Delete removes a counter. If it does not exist or has expired, the error is a client.ErrNotFound.
 func (s *Service) Delete(ctx context.Context, key string) error {
 	resp, err := conn.Do[pb.DeleteResponse](ctx, s.c, op(pb.OpDelete), &pb.DeleteRequest{Key: key})
@@ -123,6 +169,23 @@ func (s *Service) Delete(ctx context.Context, key string) error {
 		return fmt.Errorf("%w: the counter does not exist", conn.ErrNotFound)
 	}
 	return nil
+}
+
+// DeletePrefix removes all counters whose keys begin with prefix, which must not be empty. It is no error if there are none. The call is
+// not atomic: after an error some counters may be gone, and one that is created during the call may remain.
+func (s *Service) DeletePrefix(ctx context.Context, prefix string) error {
+	token := ""
+	for {
+		resp, err := pb.NewCountersClient(s.c.Retrying()).DeletePrefix(ctx, &pb.DeletePrefixRequest{Prefix: prefix, PageToken: token})
+		if err != nil {
+			return err
+		}
+
+		token = resp.NextPageToken
+		if token == "" {
+			return nil
+		}
+	}
 }
 
 // List yields counters, ordered by key. It reads one page at a time, so the result is not a consistent snapshot.

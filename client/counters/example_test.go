@@ -109,3 +109,53 @@ func ExampleService_List() {
 	// votes/no 1
 	// votes/yes 2
 }
+
+// Lock a user out for ten minutes from now, whenever the window of attempts began.
+func ExampleService_Expire() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	if _, err := c.Counters().Add(ctx, "failures/bob", 5, &counters.AddOptions{TTL: time.Minute}); err != nil {
+		log.Fatal(err)
+	}
+
+	lockout, err := c.Counters().Expire(ctx, "failures/bob", counters.Expiry{TTL: 10 * time.Minute})
+	if err != nil {
+		log.Fatal(err)
+	}
+	fmt.Println(lockout.Value, time.Until(lockout.ExpiresAt) > time.Minute)
+	// Prints: 5 true
+}
+
+// Read the likes of several posts, reset them all, and read them again.
+func ExampleService_GetBatch() {
+	ctx := context.Background()
+	c, err := client.Dial(ctx, client.Config{Addrs: []string{"127.0.0.1:7400"}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	defer c.Close()
+
+	if _, err := c.Counters().Set(ctx, "likes/2", 7, &counters.SetOptions{IfAbsent: true}); err != nil {
+		log.Fatal(err)
+	}
+
+	for range 2 {
+		likes, err := c.Counters().GetBatch(ctx, "likes/1", "likes/2")
+		if err != nil {
+			log.Fatal(err)
+		}
+		fmt.Println(likes[0].Value, likes[1].Value)
+
+		if err := c.Counters().DeletePrefix(ctx, "likes/"); err != nil {
+			log.Fatal(err)
+		}
+	}
+	// Prints:
+	// 0 7
+	// 0 0
+}

@@ -85,7 +85,7 @@ func (x *Counter) GetExpiresAt() *timestamppb.Timestamp {
 	return nil
 }
 
-// Change is the counter after a call of Add or Set.
+// Change is the counter after a call of Add, Set or Expire.
 type Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Value int64                  `protobuf:"varint,1,opt,name=value,proto3" json:"value,omitempty"`
@@ -153,11 +153,13 @@ type AddRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount, which may be negative. The default is 1.
 	Delta *int64 `protobuf:"varint,2,opt,name=delta,proto3,oneof" json:"delta,omitempty"`
-	// TTL in seconds, applied only if this call creates the counter. By default, the counter does not expire.
+	// TTL in seconds, applied only if the counter has no expiry yet. By default, the counter does not expire.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
-	// The amount is only added if the sum is at least min and at most max.
-	Min           *int64 `protobuf:"varint,4,opt,name=min,proto3,oneof" json:"min,omitempty"`
-	Max           *int64 `protobuf:"varint,5,opt,name=max,proto3,oneof" json:"max,omitempty"`
+	// The amount is only added if the sum is at least min and at most max, or is a step towards these bounds.
+	Min *int64 `protobuf:"varint,4,opt,name=min,proto3,oneof" json:"min,omitempty"`
+	Max *int64 `protobuf:"varint,5,opt,name=max,proto3,oneof" json:"max,omitempty"`
+	// An alternative to ttl. With a time in the past, the counter expires at once.
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -227,6 +229,13 @@ func (x *AddRequest) GetMax() int64 {
 	return 0
 }
 
+func (x *AddRequest) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
 type GetRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -271,6 +280,96 @@ func (x *GetRequest) GetKey() string {
 	return ""
 }
 
+type BatchGetRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 1,000.
+	Keys          []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchGetRequest) Reset() {
+	*x = BatchGetRequest{}
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchGetRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchGetRequest) ProtoMessage() {}
+
+func (x *BatchGetRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchGetRequest.ProtoReflect.Descriptor instead.
+func (*BatchGetRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *BatchGetRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+type BatchGetResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One counter for each key, in the order of the request. For an invalid key it is empty, and the response has a warning.
+	Counters      []*Counter `protobuf:"bytes,1,rep,name=counters,proto3" json:"counters,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BatchGetResponse) Reset() {
+	*x = BatchGetResponse{}
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BatchGetResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BatchGetResponse) ProtoMessage() {}
+
+func (x *BatchGetResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BatchGetResponse.ProtoReflect.Descriptor instead.
+func (*BatchGetResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *BatchGetResponse) GetCounters() []*Counter {
+	if x != nil {
+		return x.Counters
+	}
+	return nil
+}
+
 type SetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -279,14 +378,20 @@ type SetRequest struct {
 	// TTL in seconds. By default, the counter does not expire.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The counter is only set if it has this value. 0 also matches a counter that does not exist.
-	IfValue       *int64 `protobuf:"varint,4,opt,name=if_value,json=ifValue,proto3,oneof" json:"if_value,omitempty"`
+	IfValue *int64 `protobuf:"varint,4,opt,name=if_value,json=ifValue,proto3,oneof" json:"if_value,omitempty"`
+	// An alternative to ttl. With a time in the past, the counter expires at once.
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// The counter keeps the expiry that it has. An alternative to ttl and expires_at.
+	KeepTtl bool `protobuf:"varint,6,opt,name=keep_ttl,json=keepTtl,proto3" json:"keep_ttl,omitempty"`
+	// The counter is only set if it does not exist. A counter that has reached 0 exists. An alternative to if_value.
+	IfAbsent      bool `protobuf:"varint,7,opt,name=if_absent,json=ifAbsent,proto3" json:"if_absent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *SetRequest) Reset() {
 	*x = SetRequest{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[4]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -298,7 +403,7 @@ func (x *SetRequest) String() string {
 func (*SetRequest) ProtoMessage() {}
 
 func (x *SetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[4]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -311,7 +416,7 @@ func (x *SetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetRequest.ProtoReflect.Descriptor instead.
 func (*SetRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetRequest) GetKey() string {
@@ -342,6 +447,99 @@ func (x *SetRequest) GetIfValue() int64 {
 	return 0
 }
 
+func (x *SetRequest) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+func (x *SetRequest) GetKeepTtl() bool {
+	if x != nil {
+		return x.KeepTtl
+	}
+	return false
+}
+
+func (x *SetRequest) GetIfAbsent() bool {
+	if x != nil {
+		return x.IfAbsent
+	}
+	return false
+}
+
+// ExpireRequest needs exactly one of ttl, expires_at and persist.
+type ExpireRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// TTL in seconds from now.
+	Ttl float64 `protobuf:"fixed64,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// With a time in the past, the counter expires at once.
+	ExpiresAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	// Removes the expiry.
+	Persist       bool `protobuf:"varint,4,opt,name=persist,proto3" json:"persist,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ExpireRequest) Reset() {
+	*x = ExpireRequest{}
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ExpireRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ExpireRequest) ProtoMessage() {}
+
+func (x *ExpireRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ExpireRequest.ProtoReflect.Descriptor instead.
+func (*ExpireRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ExpireRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *ExpireRequest) GetTtl() float64 {
+	if x != nil {
+		return x.Ttl
+	}
+	return 0
+}
+
+func (x *ExpireRequest) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
+func (x *ExpireRequest) GetPersist() bool {
+	if x != nil {
+		return x.Persist
+	}
+	return false
+}
+
 type DeleteRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Key           string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
@@ -351,7 +549,7 @@ type DeleteRequest struct {
 
 func (x *DeleteRequest) Reset() {
 	*x = DeleteRequest{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[5]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -363,7 +561,7 @@ func (x *DeleteRequest) String() string {
 func (*DeleteRequest) ProtoMessage() {}
 
 func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[5]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -376,7 +574,7 @@ func (x *DeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteRequest.ProtoReflect.Descriptor instead.
 func (*DeleteRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DeleteRequest) GetKey() string {
@@ -396,7 +594,7 @@ type DeleteResponse struct {
 
 func (x *DeleteResponse) Reset() {
 	*x = DeleteResponse{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[6]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -408,7 +606,7 @@ func (x *DeleteResponse) String() string {
 func (*DeleteResponse) ProtoMessage() {}
 
 func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[6]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -421,7 +619,7 @@ func (x *DeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteResponse.ProtoReflect.Descriptor instead.
 func (*DeleteResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DeleteResponse) GetDeleted() bool {
@@ -429,6 +627,114 @@ func (x *DeleteResponse) GetDeleted() bool {
 		return x.Deleted
 	}
 	return false
+}
+
+type DeletePrefixRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Required. The client needs a grant for all keys that begin with it.
+	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
+	// The next_page_token of the previous call.
+	PageToken     string `protobuf:"bytes,2,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletePrefixRequest) Reset() {
+	*x = DeletePrefixRequest{}
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletePrefixRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletePrefixRequest) ProtoMessage() {}
+
+func (x *DeletePrefixRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletePrefixRequest.ProtoReflect.Descriptor instead.
+func (*DeletePrefixRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *DeletePrefixRequest) GetPrefix() string {
+	if x != nil {
+		return x.Prefix
+	}
+	return ""
+}
+
+func (x *DeletePrefixRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type DeletePrefixResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of deleted counters. It excludes those that an interrupted attempt of the request has deleted.
+	Deleted uint32 `protobuf:"varint,1,opt,name=deleted,proto3" json:"deleted,omitempty"`
+	// Empty if the deletion is complete. Otherwise repeat the call with this token.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletePrefixResponse) Reset() {
+	*x = DeletePrefixResponse{}
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletePrefixResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletePrefixResponse) ProtoMessage() {}
+
+func (x *DeletePrefixResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletePrefixResponse.ProtoReflect.Descriptor instead.
+func (*DeletePrefixResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *DeletePrefixResponse) GetDeleted() uint32 {
+	if x != nil {
+		return x.Deleted
+	}
+	return 0
+}
+
+func (x *DeletePrefixResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 type ListRequest struct {
@@ -445,7 +751,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[7]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -457,7 +763,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[7]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -470,7 +776,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListRequest) GetPrefix() string {
@@ -505,7 +811,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[8]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -517,7 +823,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[8]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -530,7 +836,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *ListResponse) GetCounters() []*Counter {
@@ -559,7 +865,7 @@ type StoredCounter struct {
 
 func (x *StoredCounter) Reset() {
 	*x = StoredCounter{}
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[9]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -571,7 +877,7 @@ func (x *StoredCounter) String() string {
 func (*StoredCounter) ProtoMessage() {}
 
 func (x *StoredCounter) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[9]
+	mi := &file_holdfast_counters_v1_counters_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -584,7 +890,7 @@ func (x *StoredCounter) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredCounter.ProtoReflect.Descriptor instead.
 func (*StoredCounter) Descriptor() ([]byte, []int) {
-	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_counters_v1_counters_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *StoredCounter) GetValue() int64 {
@@ -615,32 +921,55 @@ const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\x05value\x18\x01 \x01(\x03R\x05value\x12\x18\n" +
 	"\aapplied\x18\x02 \x01(\bR\aapplied\x129\n" +
 	"\n" +
-	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x9f\x01\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xe0\x01\n" +
 	"\n" +
 	"AddRequest\x12\x16\n" +
 	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\x12\x19\n" +
 	"\x05delta\x18\x02 \x01(\x03H\x00R\x05delta\x88\x01\x01\x12\x16\n" +
 	"\x03ttl\x18\x03 \x01(\x01B\x04\xd0\xc3$\x01R\x03ttl\x12\x15\n" +
 	"\x03min\x18\x04 \x01(\x03H\x01R\x03min\x88\x01\x01\x12\x15\n" +
-	"\x03max\x18\x05 \x01(\x03H\x02R\x03max\x88\x01\x01B\b\n" +
+	"\x03max\x18\x05 \x01(\x03H\x02R\x03max\x88\x01\x01\x12?\n" +
+	"\n" +
+	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\xd0\xc3$\x01R\texpiresAtB\b\n" +
 	"\x06_deltaB\x06\n" +
 	"\x04_minB\x06\n" +
 	"\x04_max\"$\n" +
 	"\n" +
 	"GetRequest\x12\x16\n" +
-	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\"\x9e\x01\n" +
+	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\"+\n" +
+	"\x0fBatchGetRequest\x12\x18\n" +
+	"\x04keys\x18\x01 \x03(\tB\x04\x88\xc3$\x03R\x04keys\"M\n" +
+	"\x10BatchGetResponse\x129\n" +
+	"\bcounters\x18\x01 \x03(\v2\x1d.holdfast.counters.v1.CounterR\bcounters\"\x97\x02\n" +
 	"\n" +
 	"SetRequest\x12\x16\n" +
 	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\x12\x1f\n" +
 	"\x05value\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\x05value\x88\x01\x01\x12\x1a\n" +
 	"\x03ttl\x18\x03 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\x12$\n" +
-	"\bif_value\x18\x04 \x01(\x03B\x04\x88\xc3$\x01H\x01R\aifValue\x88\x01\x01B\b\n" +
+	"\bif_value\x18\x04 \x01(\x03B\x04\x88\xc3$\x01H\x01R\aifValue\x88\x01\x01\x12?\n" +
+	"\n" +
+	"expires_at\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12\x19\n" +
+	"\bkeep_ttl\x18\x06 \x01(\bR\akeepTtl\x12\x1b\n" +
+	"\tif_absent\x18\a \x01(\bR\bifAbsentB\b\n" +
 	"\x06_valueB\v\n" +
-	"\t_if_value\"'\n" +
+	"\t_if_value\"\xa2\x01\n" +
+	"\rExpireRequest\x12\x16\n" +
+	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\x12\x1a\n" +
+	"\x03ttl\x18\x02 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\x03ttl\x12C\n" +
+	"\n" +
+	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampB\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresAt\x12\x18\n" +
+	"\apersist\x18\x04 \x01(\bR\apersist\"'\n" +
 	"\rDeleteRequest\x12\x16\n" +
 	"\x03key\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x03key\"*\n" +
 	"\x0eDeleteResponse\x12\x18\n" +
-	"\adeleted\x18\x01 \x01(\bR\adeleted\"g\n" +
+	"\adeleted\x18\x01 \x01(\bR\adeleted\"R\n" +
+	"\x13DeletePrefixRequest\x12\x1c\n" +
+	"\x06prefix\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06prefix\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x02 \x01(\tR\tpageToken\"X\n" +
+	"\x14DeletePrefixResponse\x12\x18\n" +
+	"\adeleted\x18\x01 \x01(\rR\adeleted\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"g\n" +
 	"\vListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\tpage_size\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
@@ -651,12 +980,15 @@ const file_holdfast_counters_v1_counters_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"I\n" +
 	"\rStoredCounter\x12\x14\n" +
 	"\x05value\x18\x01 \x01(\x12R\x05value\x12\"\n" +
-	"\rexpires_at_ms\x18\x02 \x01(\x03R\vexpiresAtMs2\xbe\x04\n" +
+	"\rexpires_at_ms\x18\x02 \x01(\x03R\vexpiresAtMs2\xbe\a\n" +
 	"\bCounters\x12o\n" +
 	"\x03Add\x12 .holdfast.counters.v1.AddRequest\x1a\x1c.holdfast.counters.v1.Change\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/counters/{key=**}/add\x12l\n" +
-	"\x03Get\x12 .holdfast.counters.v1.GetRequest\x1a\x1d.holdfast.counters.v1.Counter\"$\x82\xd3\xe4\x93\x02\x1b\x12\x19/api/v1/counters/{key=**}\x90\x02\x01\x12k\n" +
-	"\x03Set\x12 .holdfast.counters.v1.SetRequest\x1a\x1c.holdfast.counters.v1.Change\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/counters/{key=**}\x12v\n" +
-	"\x06Delete\x12#.holdfast.counters.v1.DeleteRequest\x1a$.holdfast.counters.v1.DeleteResponse\"!\x82\xd3\xe4\x93\x02\x1b*\x19/api/v1/counters/{key=**}\x12n\n" +
+	"\x03Get\x12 .holdfast.counters.v1.GetRequest\x1a\x1d.holdfast.counters.v1.Counter\"$\x82\xd3\xe4\x93\x02\x1b\x12\x19/api/v1/counters/{key=**}\x90\x02\x01\x12\x82\x01\n" +
+	"\bBatchGet\x12%.holdfast.counters.v1.BatchGetRequest\x1a&.holdfast.counters.v1.BatchGetResponse\"'\x82\xd3\xe4\x93\x02\x1e:\x01*\"\x19/api/v1/counters:batchGet\x90\x02\x01\x12k\n" +
+	"\x03Set\x12 .holdfast.counters.v1.SetRequest\x1a\x1c.holdfast.counters.v1.Change\"$\x82\xd3\xe4\x93\x02\x1e:\x01*\x1a\x19/api/v1/counters/{key=**}\x12x\n" +
+	"\x06Expire\x12#.holdfast.counters.v1.ExpireRequest\x1a\x1c.holdfast.counters.v1.Change\"+\x82\xd3\xe4\x93\x02%:\x01*\" /api/v1/counters/{key=**}/expire\x12v\n" +
+	"\x06Delete\x12#.holdfast.counters.v1.DeleteRequest\x1a$.holdfast.counters.v1.DeleteResponse\"!\x82\xd3\xe4\x93\x02\x1b*\x19/api/v1/counters/{key=**}\x12\x7f\n" +
+	"\fDeletePrefix\x12).holdfast.counters.v1.DeletePrefixRequest\x1a*.holdfast.counters.v1.DeletePrefixResponse\"\x18\x82\xd3\xe4\x93\x02\x12*\x10/api/v1/counters\x12n\n" +
 	"\x04List\x12!.holdfast.counters.v1.ListRequest\x1a\".holdfast.counters.v1.ListResponse\"\x1f\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x12\x12\x10/api/v1/counters\x90\x02\x01B9Z7github.com/holdfastdb/holdfast/api/pb/counters;countersb\x06proto3"
 
 var (
@@ -671,39 +1003,54 @@ func file_holdfast_counters_v1_counters_proto_rawDescGZIP() []byte {
 	return file_holdfast_counters_v1_counters_proto_rawDescData
 }
 
-var file_holdfast_counters_v1_counters_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_holdfast_counters_v1_counters_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_holdfast_counters_v1_counters_proto_goTypes = []any{
 	(*Counter)(nil),               // 0: holdfast.counters.v1.Counter
 	(*Change)(nil),                // 1: holdfast.counters.v1.Change
 	(*AddRequest)(nil),            // 2: holdfast.counters.v1.AddRequest
 	(*GetRequest)(nil),            // 3: holdfast.counters.v1.GetRequest
-	(*SetRequest)(nil),            // 4: holdfast.counters.v1.SetRequest
-	(*DeleteRequest)(nil),         // 5: holdfast.counters.v1.DeleteRequest
-	(*DeleteResponse)(nil),        // 6: holdfast.counters.v1.DeleteResponse
-	(*ListRequest)(nil),           // 7: holdfast.counters.v1.ListRequest
-	(*ListResponse)(nil),          // 8: holdfast.counters.v1.ListResponse
-	(*StoredCounter)(nil),         // 9: holdfast.counters.v1.StoredCounter
-	(*timestamppb.Timestamp)(nil), // 10: google.protobuf.Timestamp
+	(*BatchGetRequest)(nil),       // 4: holdfast.counters.v1.BatchGetRequest
+	(*BatchGetResponse)(nil),      // 5: holdfast.counters.v1.BatchGetResponse
+	(*SetRequest)(nil),            // 6: holdfast.counters.v1.SetRequest
+	(*ExpireRequest)(nil),         // 7: holdfast.counters.v1.ExpireRequest
+	(*DeleteRequest)(nil),         // 8: holdfast.counters.v1.DeleteRequest
+	(*DeleteResponse)(nil),        // 9: holdfast.counters.v1.DeleteResponse
+	(*DeletePrefixRequest)(nil),   // 10: holdfast.counters.v1.DeletePrefixRequest
+	(*DeletePrefixResponse)(nil),  // 11: holdfast.counters.v1.DeletePrefixResponse
+	(*ListRequest)(nil),           // 12: holdfast.counters.v1.ListRequest
+	(*ListResponse)(nil),          // 13: holdfast.counters.v1.ListResponse
+	(*StoredCounter)(nil),         // 14: holdfast.counters.v1.StoredCounter
+	(*timestamppb.Timestamp)(nil), // 15: google.protobuf.Timestamp
 }
 var file_holdfast_counters_v1_counters_proto_depIdxs = []int32{
-	10, // 0: holdfast.counters.v1.Counter.expires_at:type_name -> google.protobuf.Timestamp
-	10, // 1: holdfast.counters.v1.Change.expires_at:type_name -> google.protobuf.Timestamp
-	0,  // 2: holdfast.counters.v1.ListResponse.counters:type_name -> holdfast.counters.v1.Counter
-	2,  // 3: holdfast.counters.v1.Counters.Add:input_type -> holdfast.counters.v1.AddRequest
-	3,  // 4: holdfast.counters.v1.Counters.Get:input_type -> holdfast.counters.v1.GetRequest
-	4,  // 5: holdfast.counters.v1.Counters.Set:input_type -> holdfast.counters.v1.SetRequest
-	5,  // 6: holdfast.counters.v1.Counters.Delete:input_type -> holdfast.counters.v1.DeleteRequest
-	7,  // 7: holdfast.counters.v1.Counters.List:input_type -> holdfast.counters.v1.ListRequest
-	1,  // 8: holdfast.counters.v1.Counters.Add:output_type -> holdfast.counters.v1.Change
-	0,  // 9: holdfast.counters.v1.Counters.Get:output_type -> holdfast.counters.v1.Counter
-	1,  // 10: holdfast.counters.v1.Counters.Set:output_type -> holdfast.counters.v1.Change
-	6,  // 11: holdfast.counters.v1.Counters.Delete:output_type -> holdfast.counters.v1.DeleteResponse
-	8,  // 12: holdfast.counters.v1.Counters.List:output_type -> holdfast.counters.v1.ListResponse
-	8,  // [8:13] is the sub-list for method output_type
-	3,  // [3:8] is the sub-list for method input_type
-	3,  // [3:3] is the sub-list for extension type_name
-	3,  // [3:3] is the sub-list for extension extendee
-	0,  // [0:3] is the sub-list for field type_name
+	15, // 0: holdfast.counters.v1.Counter.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 1: holdfast.counters.v1.Change.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 2: holdfast.counters.v1.AddRequest.expires_at:type_name -> google.protobuf.Timestamp
+	0,  // 3: holdfast.counters.v1.BatchGetResponse.counters:type_name -> holdfast.counters.v1.Counter
+	15, // 4: holdfast.counters.v1.SetRequest.expires_at:type_name -> google.protobuf.Timestamp
+	15, // 5: holdfast.counters.v1.ExpireRequest.expires_at:type_name -> google.protobuf.Timestamp
+	0,  // 6: holdfast.counters.v1.ListResponse.counters:type_name -> holdfast.counters.v1.Counter
+	2,  // 7: holdfast.counters.v1.Counters.Add:input_type -> holdfast.counters.v1.AddRequest
+	3,  // 8: holdfast.counters.v1.Counters.Get:input_type -> holdfast.counters.v1.GetRequest
+	4,  // 9: holdfast.counters.v1.Counters.BatchGet:input_type -> holdfast.counters.v1.BatchGetRequest
+	6,  // 10: holdfast.counters.v1.Counters.Set:input_type -> holdfast.counters.v1.SetRequest
+	7,  // 11: holdfast.counters.v1.Counters.Expire:input_type -> holdfast.counters.v1.ExpireRequest
+	8,  // 12: holdfast.counters.v1.Counters.Delete:input_type -> holdfast.counters.v1.DeleteRequest
+	10, // 13: holdfast.counters.v1.Counters.DeletePrefix:input_type -> holdfast.counters.v1.DeletePrefixRequest
+	12, // 14: holdfast.counters.v1.Counters.List:input_type -> holdfast.counters.v1.ListRequest
+	1,  // 15: holdfast.counters.v1.Counters.Add:output_type -> holdfast.counters.v1.Change
+	0,  // 16: holdfast.counters.v1.Counters.Get:output_type -> holdfast.counters.v1.Counter
+	5,  // 17: holdfast.counters.v1.Counters.BatchGet:output_type -> holdfast.counters.v1.BatchGetResponse
+	1,  // 18: holdfast.counters.v1.Counters.Set:output_type -> holdfast.counters.v1.Change
+	1,  // 19: holdfast.counters.v1.Counters.Expire:output_type -> holdfast.counters.v1.Change
+	9,  // 20: holdfast.counters.v1.Counters.Delete:output_type -> holdfast.counters.v1.DeleteResponse
+	11, // 21: holdfast.counters.v1.Counters.DeletePrefix:output_type -> holdfast.counters.v1.DeletePrefixResponse
+	13, // 22: holdfast.counters.v1.Counters.List:output_type -> holdfast.counters.v1.ListResponse
+	15, // [15:23] is the sub-list for method output_type
+	7,  // [7:15] is the sub-list for method input_type
+	7,  // [7:7] is the sub-list for extension type_name
+	7,  // [7:7] is the sub-list for extension extendee
+	0,  // [0:7] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_counters_v1_counters_proto_init() }
@@ -712,14 +1059,14 @@ func file_holdfast_counters_v1_counters_proto_init() {
 		return
 	}
 	file_holdfast_counters_v1_counters_proto_msgTypes[2].OneofWrappers = []any{}
-	file_holdfast_counters_v1_counters_proto_msgTypes[4].OneofWrappers = []any{}
+	file_holdfast_counters_v1_counters_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_counters_v1_counters_proto_rawDesc), len(file_holdfast_counters_v1_counters_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,11 +19,14 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Counters_Add_FullMethodName    = "/holdfast.counters.v1.Counters/Add"
-	Counters_Get_FullMethodName    = "/holdfast.counters.v1.Counters/Get"
-	Counters_Set_FullMethodName    = "/holdfast.counters.v1.Counters/Set"
-	Counters_Delete_FullMethodName = "/holdfast.counters.v1.Counters/Delete"
-	Counters_List_FullMethodName   = "/holdfast.counters.v1.Counters/List"
+	Counters_Add_FullMethodName          = "/holdfast.counters.v1.Counters/Add"
+	Counters_Get_FullMethodName          = "/holdfast.counters.v1.Counters/Get"
+	Counters_BatchGet_FullMethodName     = "/holdfast.counters.v1.Counters/BatchGet"
+	Counters_Set_FullMethodName          = "/holdfast.counters.v1.Counters/Set"
+	Counters_Expire_FullMethodName       = "/holdfast.counters.v1.Counters/Expire"
+	Counters_Delete_FullMethodName       = "/holdfast.counters.v1.Counters/Delete"
+	Counters_DeletePrefix_FullMethodName = "/holdfast.counters.v1.Counters/DeletePrefix"
+	Counters_List_FullMethodName         = "/holdfast.counters.v1.Counters/List"
 )
 
 // CountersClient is the client API for Counters service.
@@ -39,10 +42,19 @@ type CountersClient interface {
 	Add(ctx context.Context, in *AddRequest, opts ...grpc.CallOption) (*Change, error)
 	// Get returns a counter.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*Counter, error)
-	// Set replaces a counter, including its TTL.
+	// BatchGet returns several counters. Each read is linearizable, but together they are not a consistent snapshot.
+	BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error)
+	// Set creates or replaces a counter, including its expiry unless keep_ttl is set.
 	Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*Change, error)
+	// Expire changes only the expiry of a counter. It is not applied if the counter does not exist.
+	Expire(ctx context.Context, in *ExpireRequest, opts ...grpc.CallOption) (*Change, error)
 	// Delete deletes a counter. It also succeeds if there is none.
 	Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error)
+	// DeletePrefix deletes the counters whose keys begin with a prefix, up to 10,000 in one call. It is not atomic: after an error some
+	// of them may be gone, and a counter that is created during the call may remain.
+	//
+	// It must be declared after Delete, whose path pattern would otherwise match its requests.
+	DeletePrefix(ctx context.Context, in *DeletePrefixRequest, opts ...grpc.CallOption) (*DeletePrefixResponse, error)
 	// List returns the counters that the client may read, sorted bytewise by key.
 	//
 	// It must be declared after Get, whose path pattern would otherwise match its requests.
@@ -77,6 +89,16 @@ func (c *countersClient) Get(ctx context.Context, in *GetRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *countersClient) BatchGet(ctx context.Context, in *BatchGetRequest, opts ...grpc.CallOption) (*BatchGetResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(BatchGetResponse)
+	err := c.cc.Invoke(ctx, Counters_BatchGet_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *countersClient) Set(ctx context.Context, in *SetRequest, opts ...grpc.CallOption) (*Change, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Change)
@@ -87,10 +109,30 @@ func (c *countersClient) Set(ctx context.Context, in *SetRequest, opts ...grpc.C
 	return out, nil
 }
 
+func (c *countersClient) Expire(ctx context.Context, in *ExpireRequest, opts ...grpc.CallOption) (*Change, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Change)
+	err := c.cc.Invoke(ctx, Counters_Expire_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *countersClient) Delete(ctx context.Context, in *DeleteRequest, opts ...grpc.CallOption) (*DeleteResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DeleteResponse)
 	err := c.cc.Invoke(ctx, Counters_Delete_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *countersClient) DeletePrefix(ctx context.Context, in *DeletePrefixRequest, opts ...grpc.CallOption) (*DeletePrefixResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DeletePrefixResponse)
+	err := c.cc.Invoke(ctx, Counters_DeletePrefix_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -120,10 +162,19 @@ type CountersServer interface {
 	Add(context.Context, *AddRequest) (*Change, error)
 	// Get returns a counter.
 	Get(context.Context, *GetRequest) (*Counter, error)
-	// Set replaces a counter, including its TTL.
+	// BatchGet returns several counters. Each read is linearizable, but together they are not a consistent snapshot.
+	BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error)
+	// Set creates or replaces a counter, including its expiry unless keep_ttl is set.
 	Set(context.Context, *SetRequest) (*Change, error)
+	// Expire changes only the expiry of a counter. It is not applied if the counter does not exist.
+	Expire(context.Context, *ExpireRequest) (*Change, error)
 	// Delete deletes a counter. It also succeeds if there is none.
 	Delete(context.Context, *DeleteRequest) (*DeleteResponse, error)
+	// DeletePrefix deletes the counters whose keys begin with a prefix, up to 10,000 in one call. It is not atomic: after an error some
+	// of them may be gone, and a counter that is created during the call may remain.
+	//
+	// It must be declared after Delete, whose path pattern would otherwise match its requests.
+	DeletePrefix(context.Context, *DeletePrefixRequest) (*DeletePrefixResponse, error)
 	// List returns the counters that the client may read, sorted bytewise by key.
 	//
 	// It must be declared after Get, whose path pattern would otherwise match its requests.
@@ -144,11 +195,20 @@ func (UnimplementedCountersServer) Add(context.Context, *AddRequest) (*Change, e
 func (UnimplementedCountersServer) Get(context.Context, *GetRequest) (*Counter, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
 }
+func (UnimplementedCountersServer) BatchGet(context.Context, *BatchGetRequest) (*BatchGetResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method BatchGet not implemented")
+}
 func (UnimplementedCountersServer) Set(context.Context, *SetRequest) (*Change, error) {
 	return nil, status.Error(codes.Unimplemented, "method Set not implemented")
 }
+func (UnimplementedCountersServer) Expire(context.Context, *ExpireRequest) (*Change, error) {
+	return nil, status.Error(codes.Unimplemented, "method Expire not implemented")
+}
 func (UnimplementedCountersServer) Delete(context.Context, *DeleteRequest) (*DeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedCountersServer) DeletePrefix(context.Context, *DeletePrefixRequest) (*DeletePrefixResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeletePrefix not implemented")
 }
 func (UnimplementedCountersServer) List(context.Context, *ListRequest) (*ListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method List not implemented")
@@ -210,6 +270,24 @@ func _Counters_Get_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Counters_BatchGet_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BatchGetRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CountersServer).BatchGet(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Counters_BatchGet_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CountersServer).BatchGet(ctx, req.(*BatchGetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Counters_Set_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(SetRequest)
 	if err := dec(in); err != nil {
@@ -228,6 +306,24 @@ func _Counters_Set_Handler(srv interface{}, ctx context.Context, dec func(interf
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Counters_Expire_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ExpireRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CountersServer).Expire(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Counters_Expire_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CountersServer).Expire(ctx, req.(*ExpireRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Counters_Delete_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(DeleteRequest)
 	if err := dec(in); err != nil {
@@ -242,6 +338,24 @@ func _Counters_Delete_Handler(srv interface{}, ctx context.Context, dec func(int
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(CountersServer).Delete(ctx, req.(*DeleteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Counters_DeletePrefix_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DeletePrefixRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CountersServer).DeletePrefix(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Counters_DeletePrefix_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CountersServer).DeletePrefix(ctx, req.(*DeletePrefixRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -280,12 +394,24 @@ var Counters_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Counters_Get_Handler,
 		},
 		{
+			MethodName: "BatchGet",
+			Handler:    _Counters_BatchGet_Handler,
+		},
+		{
 			MethodName: "Set",
 			Handler:    _Counters_Set_Handler,
 		},
 		{
+			MethodName: "Expire",
+			Handler:    _Counters_Expire_Handler,
+		},
+		{
 			MethodName: "Delete",
 			Handler:    _Counters_Delete_Handler,
+		},
+		{
+			MethodName: "DeletePrefix",
+			Handler:    _Counters_DeletePrefix_Handler,
 		},
 		{
 			MethodName: "List",

@@ -8,6 +8,7 @@ const (
 	OpAdd    = 1
 	OpSet    = 2
 	OpDelete = 3
+	OpExpire = 4
 	OpGet    = 64
 	OpList   = 65
 )
@@ -23,3 +24,6 @@ func (req *SetRequest) RoutingKey() string { return req.GetKey() }
 
 // RoutingKey returns the key that chooses the shard.
 func (req *DeleteRequest) RoutingKey() string { return req.GetKey() }
+
+// RoutingKey returns the key that chooses the shard.
+func (req *ExpireRequest) RoutingKey() string { return req.GetKey() }

@@ -24,6 +24,8 @@ func Section() page.Section {
 		Actions: []page.Action{
 			{Path: "counter-change", Do: change},
 			{Path: "counter-delete", Plan: planRemove, Do: remove},
+			{Path: "counter-expire", Do: expire},
+			{Path: "counter-delete-prefix", Plan: planRemovePrefix, Do: removePrefix},
 		},
 	}
 }
@@ -64,14 +66,54 @@ func change(r *page.Request) (page.Done, error) {
 	var after *pb.Change
 	var command string
 
-	if r.Get("how") == "set" {
-		after, err = client.Set(r.Context(), &pb.SetRequest{Key: key, Value: &number, Ttl: ttl.Seconds()})
-		command = form.Command("counter set", flags, key, fmt.Sprint(number))
-	} else {
+	set := &pb.SetRequest{Key: key, Value: &number, Ttl: ttl.Seconds()}
+	how := r.Get("how")
+	switch how {
+	case "keep":
+		set.KeepTtl = true
+		flags = append(flags, "--keep-ttl")
+	case "create":
+		set.IfAbsent = true
+		flags = append(flags, "--if-absent")
+	}
+
+	if how == "" || how == "add" {
 		after, err = client.Add(r.Context(), &pb.AddRequest{Key: key, Delta: &number, Ttl: ttl.Seconds()})
 		command = form.Command("counter add", append(flags, fmt.Sprint("--delta=", number)), key)
+	} else {
+		after, err = client.Set(r.Context(), set)
+		command = form.Command("counter set", flags, key, fmt.Sprint(number))
 	}
-	return page.Done{Message: key + " is now " + page.Number(after.GetValue()), Command: command}, err
+	if err != nil {
+		return page.Done{}, err
+	}
+
+	if !after.Applied {
+		return page.Done{Message: key + " already exists, and stays at " + page.Number(after.Value), Command: command}, nil
+	}
+	return page.Done{Message: key + " is now " + page.Number(after.Value), Command: command}, nil
+}
+
+// expire handles the form that changes only the expiry of a counter.
+func expire(r *page.Request) (page.Done, error) {
+	ttl, err := r.Duration("ttl")
+	if err != nil {
+		return page.Done{}, err
+	}
+
+	key := r.Text("key")
+	after, err := pb.NewCountersClient(r.Conn).Expire(r.Context(), &pb.ExpireRequest{Key: key, Ttl: ttl.Seconds(), Persist: ttl == 0})
+	switch {
+	case err != nil:
+		return page.Done{}, err
+	case !after.Applied:
+		return page.Done{}, page.Invalidf("the counter does not exist")
+	case ttl == 0:
+		return page.Done{Message: key + " does not expire", Command: form.Command("counter expire", []string{"--persist"}, key)}, nil
+	}
+
+	command := form.Command("counter expire", []string{"--ttl=" + ttl.String()}, key)
+	return page.Done{Message: key + " expires in " + page.Duration(ttl), Command: command}, nil
 }
 
 // planRemove builds the confirmation dialog for deleting a counter.
@@ -87,4 +129,22 @@ func planRemove(r *page.Request) (page.Plan, error) {
 func remove(r *page.Request) (page.Done, error) {
 	_, err := pb.NewCountersClient(r.Conn).Delete(r.Context(), &pb.DeleteRequest{Key: r.Text("key")})
 	return page.Done{Message: "Deleted " + r.Text("key")}, err
+}
+
+// planRemovePrefix builds the confirmation dialog for deleting all counters that match the filter.
+func planRemovePrefix(r *page.Request) (page.Plan, error) {
+	prefix := r.Text("prefix")
+	return page.Plan{
+		Title: "Delete the counters that begin with " + prefix, Steps: []string{"All of them are 0 afterwards, including those on other pages."},
+		Command: form.Command("counter delete-prefix", nil, prefix), Button: "Delete",
+	}, nil
+}
+
+func removePrefix(r *page.Request) (page.Done, error) {
+	resp, err := pb.NewCountersClient(r.Conn).DeletePrefix(r.Context(), &pb.DeletePrefixRequest{Prefix: r.Text("prefix")})
+	done := page.Done{Message: "Counters deleted: " + page.Number(resp.GetDeleted())}
+	if resp.GetNextPageToken() != "" {
+		done.Warnings = []string{"More counters remain. Delete again, or use the command line, which deletes them all."}
+	}
+	return done, err
 }

@@ -2,10 +2,16 @@
 package counters
 
 import (
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/counters"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
+
+// ExpiryLevel is the feature level that added the command expire and the fields expires_at, keep_ttl and if_absent. From this level on,
+// add also gives an expiry to an existing counter that has none, and applies a step towards its bounds.
+const ExpiryLevel = fsm.KeyValueLevel
 
 var rows = message.Table[pb.StoredCounter, *pb.StoredCounter]{
 	Prefix:    'c',
@@ -22,6 +28,7 @@ func Type() fsm.Type {
 			message.Command(pb.OpAdd, "add", add),
 			message.Command(pb.OpSet, "set", set),
 			message.Command(pb.OpDelete, "delete", remove).Essential(),
+			message.Command(pb.OpExpire, "expire", expire).Since(ExpiryLevel),
 			message.Query(pb.OpGet, "get", get),
 			message.ListQuery(pb.OpList, "list", rows),
 		},
@@ -55,17 +62,21 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 		return changeOf(old, false), nil
 	case tooHigh, tooLow:
 		return nil, fsm.Errorf(fsm.Conflict, "cannot add %d to %d: the sum does not fit into 64 bits", delta, old.GetValue())
-	case req.Min != nil && sum < *req.Min, req.Max != nil && sum > *req.Max:
+	}
+
+	// A counter that is already beyond a bound may move towards it.
+	mayReturn := tx.Level() >= ExpiryLevel
+	belowMin := req.Min != nil && sum < *req.Min && (delta <= 0 || !mayReturn)
+	aboveMax := req.Max != nil && sum > *req.Max && (delta >= 0 || !mayReturn)
+	if belowMin || aboveMax {
 		return changeOf(old, false), nil
 	}
 
 	next := &pb.StoredCounter{Value: sum, ExpiresAtMs: old.GetExpiresAtMs()}
-	if old == nil {
-		next.ExpiresAtMs = expiry(tx, req.Ttl)
+	if old == nil || (old.ExpiresAtMs == 0 && tx.Level() >= ExpiryLevel) {
+		next.ExpiresAtMs = expiry(tx, req.Ttl, req.ExpiresAt)
 	}
-
-	rows.PutNew(tx, req.Key, next)
-	return changeOf(next, true), nil
+	return store(tx, req.Key, next), nil
 }
 
 func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {
@@ -73,13 +84,35 @@ func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {
 	if err != nil {
 		return nil, err
 	}
-	if req.IfValue != nil && *req.IfValue != old.GetValue() {
-		return changeOf(old, false), nil
-	}
 
-	next := &pb.StoredCounter{Value: req.GetValue(), ExpiresAtMs: expiry(tx, req.Ttl)}
-	rows.PutNew(tx, req.Key, next)
-	return changeOf(next, true), nil
+	switch {
+	case req.IfAbsent && old != nil, req.IfValue != nil && *req.IfValue != old.GetValue():
+		return changeOf(old, false), nil
+	case req.KeepTtl:
+		return store(tx, req.Key, &pb.StoredCounter{Value: req.GetValue(), ExpiresAtMs: old.GetExpiresAtMs()}), nil
+	}
+	return store(tx, req.Key, &pb.StoredCounter{Value: req.GetValue(), ExpiresAtMs: expiry(tx, req.Ttl, req.ExpiresAt)}), nil
+}
+
+func expire(tx *fsm.Tx, req *pb.ExpireRequest) (*pb.Change, error) {
+	old, err := rows.Peek(tx, req.Key)
+	if err != nil {
+		return nil, err
+	}
+	if old == nil {
+		return changeOf(nil, false), nil
+	}
+	return store(tx, req.Key, &pb.StoredCounter{Value: old.Value, ExpiresAtMs: expiry(tx, req.Ttl, req.ExpiresAt)}), nil
+}
+
+// store writes a counter, or deletes it if its expiry has already passed, and returns the applied change.
+func store(tx *fsm.Tx, key string, c *pb.StoredCounter) *pb.Change {
+	if c.ExpiresAtMs != 0 && fsm.Time(c.ExpiresAtMs) <= tx.Now() {
+		rows.Delete(tx, key)
+	} else {
+		rows.PutNew(tx, key, c)
+	}
+	return changeOf(c, true)
 }
 
 func remove(tx *fsm.Tx, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {
@@ -95,12 +128,15 @@ func get(v *fsm.View, req *pb.GetRequest) (*pb.Counter, error) {
 	return Show(req.Key, c), err
 }
 
-// expiry returns the expiry time of a counter created now, or 0 if ttl is 0.
-func expiry(tx *fsm.Tx, ttl float64) int64 {
-	if ttl == 0 {
-		return 0
+// expiry returns the Unix time in milliseconds that a request's ttl or expires_at asks for, or 0 if it has neither.
+func expiry(tx *fsm.Tx, ttl float64, at *timestamppb.Timestamp) int64 {
+	switch {
+	case at != nil:
+		return at.Seconds*1000 + int64(at.Nanos)/1e6
+	case ttl != 0:
+		return int64(tx.Now()) + message.Millis(ttl)
 	}
-	return int64(tx.Now()) + message.Millis(ttl)
+	return 0
 }
 
 // Show converts a stored row to its API form. c is nil for a counter that does not exist.

@@ -24,7 +24,7 @@ var notUserIDs = map[access.Area][]protoreflect.Name{
 	"limits":   {"client_id", "client_ids"},
 	"flags":    {"owner"}, // the team that maintains a flag
 	"queues":   {"workflow_id"},
-	"counters": {"key"},
+	"counters": {"key", "keys", "prefix"},
 	"kv":       {"key"},
 }
 

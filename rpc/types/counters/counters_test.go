@@ -7,9 +7,12 @@ import (
 	"strings"
 	"testing"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"pgregory.net/rapid"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/counters"
+	machine "github.com/holdfastdb/holdfast/fsm/types/counters"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 	"github.com/holdfastdb/holdfast/rpc/types/counters"
@@ -69,14 +72,24 @@ func TestInvalidRequestsReturnDetailAndStoreNothing(t *testing.T) {
 		`POST /k/add?delta=5 {}`:                        "unknown query parameter",
 		`POST /a%0Ab/add {}`:                            "control character",
 		`POST /` + strings.Repeat("k", 513) + `/add {}`: "513 bytes",
-		`PUT /k {}`:                      "value is required",
-		`PUT /k {"value": 1, "ttl": -1}`: "ttl is -1",
-		`POST /k//add {}`:                "escape the whole name",
-		`DELETE /shop/../k `:             "escape the whole name",
-		`DELETE /k {"if_value": 9}`:      "takes no body",
-		`DELETE / `:                      "key is required",
-		`GET ?page_token=*** `:           "page_token",
-		`GET ?page_size=1001 `:           "maximum",
+		`PUT /k {}`:                                                    "value is required",
+		`PUT /k {"value": 1, "ttl": -1}`:                               "ttl is -1",
+		`PUT /k {"value": 1, "if_absent": null}`:                       "if_absent is null",
+		`PUT /k {"value": 1, "if_absent": true, "if_value": 0}`:        "either",
+		`PUT /k {"value": 1, "keep_ttl": true, "ttl": 1}`:              "contradicts",
+		`PUT /k {"value": 1, "expires_at": "0001-01-01T00:00:00Z"}`:    "1970",
+		`POST /k/add {"ttl": 1, "expires_at": "2100-01-01T00:00:00Z"}`: "either",
+		`POST /k/add {"expires_at": null}`:                             "expires_at is null",
+		`POST /k/expire {}`:                                            "exactly one",
+		`POST /k/expire {"ttl": 1, "persist": true}`:                   "exactly one",
+		`DELETE  `:                  "prefix is required",
+		`DELETE ?prefix= `:          "prefix",
+		`POST /k//add {}`:           "escape the whole name",
+		`DELETE /shop/../k `:        "escape the whole name",
+		`DELETE /k {"if_value": 9}`: "takes no body",
+		`DELETE / `:                 "key is required",
+		`GET ?page_token=*** `:      "page_token",
+		`GET ?page_size=1001 `:      "maximum",
 	} {
 		parts := strings.SplitN(request, " ", 3)
 		status, got := c.REST(parts[0], basePath+parts[1], parts[2])
@@ -137,4 +150,98 @@ func TestListPaginatesReadableKeysInOrder(t *testing.T) {
 			rt.Fatalf("got %q, want %q", got, want)
 		}
 	})
+}
+
+func TestConditionalHeadersOfWritesAreRejected(t *testing.T) {
+	c := startCluster(t)
+	for _, header := range []string{"If-None-Match", "If-Match", "If-Unmodified-Since"} {
+		for _, method := range []string{"PUT", "DELETE"} {
+			code, got := c.REST(method, basePath+"/stock", `{"value": 50}`, header, "*")
+			if code != 400 || !strings.Contains(fmt.Sprint(got["detail"]), header) {
+				t.Errorf("%s with %s: got %d %v, want 400", method, header, code, got)
+			}
+		}
+
+		if code, got := c.REST("GET", basePath+"/stock", "", header, "*"); code != 200 || got["value"] != "0" {
+			t.Errorf("GET with %s: got %d %v, want the value 0", header, code, got)
+		}
+	}
+}
+
+func TestNewFieldsWaitForAllMembers(t *testing.T) {
+	c := startCluster(t)
+	older := *c.Topology()
+	older.Nodes = slices.Clone(older.Nodes)
+	older.Nodes[0].Level = machine.ExpiryLevel - 1
+	c.SetTopology(&older)
+
+	for request, want := range map[string]int{
+		`POST /k/add {"ttl": 60}`:                                   200,
+		`PUT /k {"value": 1, "expires_at": null}`:                   200,
+		`POST :batchGet {"keys": ["k"]}`:                            200,
+		`DELETE ?prefix=k `:                                         200,
+		`POST /k/add {"expires_at": "2100-01-01T00:00:00Z"}`:        503,
+		`PUT /k {"value": 1, "expires_at": "2100-01-01T00:00:00Z"}`: 503,
+		`PUT /k {"value": 1, "keep_ttl": true}`:                     503,
+		`PUT /k {"value": 1, "if_absent": true}`:                    503,
+		`POST /k/expire {"ttl": 60}`:                                503,
+	} {
+		parts := strings.SplitN(request, " ", 3)
+		if code, got := c.REST(parts[0], basePath+parts[1], parts[2]); code != want {
+			t.Errorf("%s: got %d %v, want %d", request, code, got, want)
+		}
+	}
+}
+
+func TestBatchGetKeepsTheOrderAndSkipsInvalidKeys(t *testing.T) {
+	c := startCluster(t)
+	c.REST("PUT", basePath+"/shop/a", `{"value": 7}`)
+	tenant := c.As(servetest.Principal(t, "ann", "read:counters:shop/*"))
+	client := pb.NewCountersClient(tenant.Conn)
+
+	resp, err := client.BatchGet(t.Context(), &pb.BatchGetRequest{Keys: []string{"shop/b", "shop/a", "", "shop/\t", "shop/a"}})
+	var got []string
+	for _, counter := range resp.GetCounters() {
+		got = append(got, fmt.Sprint(counter.Key, "=", counter.Value))
+	}
+	if want := []string{"shop/b=0", "shop/a=7", "=0", "=0", "shop/a=7"}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("got %q, %v, want %q", got, err, want)
+	}
+
+	for want, keys := range map[codes.Code][]string{
+		codes.OK:               nil,
+		codes.PermissionDenied: {"shop/a", "other"},
+		codes.InvalidArgument:  slices.Repeat([]string{"shop/a"}, 1001),
+	} {
+		if _, err := client.BatchGet(t.Context(), &pb.BatchGetRequest{Keys: keys}); status.Code(err) != want {
+			t.Errorf("%d keys: got %v, want %v", len(keys), err, want)
+		}
+	}
+}
+
+func TestDeletePrefixDeletesAllPagesAndNothingElse(t *testing.T) {
+	const count = 1100
+	c := startCluster(t)
+	keys := []string{"shop/a", "shop/a0", "shop/b"}
+	for i := range count {
+		keys = append(keys, fmt.Sprint("shop/a/", i))
+	}
+	for _, key := range keys {
+		if _, err := pb.NewCountersClient(c.Conn).Add(t.Context(), &pb.AddRequest{Key: key}); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	client := pb.NewCountersClient(c.As(servetest.Principal(t, "ann", "write:counters:shop/a/*", "read:counters")).Conn)
+	if _, err := client.DeletePrefix(t.Context(), &pb.DeletePrefixRequest{Prefix: "shop/a"}); status.Code(err) != codes.PermissionDenied {
+		t.Errorf("a prefix that is wider than the grant: got %v, want a denial", err)
+	}
+
+	resp, err := client.DeletePrefix(t.Context(), &pb.DeletePrefixRequest{Prefix: "shop/a/"})
+	if err != nil || resp.Deleted != count || resp.NextPageToken != "" {
+		t.Errorf("got %v, %v, want %d deleted counters", resp, err, count)
+	}
+	if left, err := client.List(t.Context(), &pb.ListRequest{}); len(left.GetCounters()) != 3 {
+		t.Errorf("got %v, %v, want the three other counters", left, err)
+	}
 }

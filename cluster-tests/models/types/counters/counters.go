@@ -19,8 +19,11 @@ const name = "counters"
 
 // Type returns the model and workload for counters.
 func Type() models.Type {
-	newLoad := func() models.Load { return load{} }
-	return models.Type{Name: name, ID: pb.TypeID, Model: newModel, Sim: newLoad, Chaos: newLoad}
+	return models.Type{
+		Name: name, ID: pb.TypeID, Model: newModel,
+		Sim:   func() models.Load { return load{changesExpiry: true} },
+		Chaos: func() models.Load { return load{} }, // upgrade tests also run it against the previous release
+	}
 }
 
 type counter struct {
@@ -46,7 +49,10 @@ type model struct {
 
 func newModel() models.Model {
 	m := &model{Table: models.Table[counter]{ExpiresAt: func(c counter) fsm.Time { return c.expires }}}
-	m.Messages = models.Messages{pb.OpAdd: models.On(m.add), pb.OpSet: models.On(m.set), pb.OpDelete: models.On(m.remove), pb.OpGet: models.On(m.get)}
+	m.Messages = models.Messages{
+		pb.OpAdd: models.On(m.add), pb.OpSet: models.On(m.set), pb.OpExpire: models.On(m.expire), pb.OpDelete: models.On(m.remove),
+		pb.OpGet: models.On(m.get),
+	}
 	return m
 }
 
@@ -58,8 +64,12 @@ func (m *model) current(at *models.ExecContext, key string) (counter, bool) {
 	return counter{}, false
 }
 
-// newCounter returns a counter created at the current shard time. ttl is in seconds, and 0 means no expiry.
-func newCounter(at *models.ExecContext, value int64, ttl float64) counter {
+// newCounter returns a counter created at the current shard time. ttl is in seconds, and a request with neither a ttl nor an end
+// sets no expiry.
+func newCounter(at *models.ExecContext, value int64, ttl float64, end *timestamppb.Timestamp) counter {
+	if end != nil {
+		return counter{value, fsm.Time(end.AsTime().UnixMilli())}
+	}
 	if ttl == 0 {
 		return counter{value: value}
 	}
@@ -77,28 +87,57 @@ func (m *model) add(at *models.ExecContext, req *pb.AddRequest) (*pb.Change, err
 	}
 	sum.Add(sum, big.NewInt(c.value))
 
+	// A sum beyond a bound is accepted if it is closer to that bound than the counter was.
+	isCurrent := at.Level >= fsm.KeyValueLevel
+	tooLow := req.Min != nil && sum.Cmp(big.NewInt(*req.Min)) < 0
+	tooHigh := req.Max != nil && sum.Cmp(big.NewInt(*req.Max)) > 0
+	if isCurrent {
+		tooLow = tooLow && sum.Cmp(big.NewInt(c.value)) <= 0
+		tooHigh = tooHigh && sum.Cmp(big.NewInt(c.value)) >= 0
+	}
+
 	switch {
-	case req.Min != nil && sum.Cmp(big.NewInt(*req.Min)) < 0, req.Max != nil && sum.Cmp(big.NewInt(*req.Max)) > 0:
+	case tooLow, tooHigh:
 		return c.change(false), nil
 	case !sum.IsInt64():
 		return nil, fsm.Errorf(fsm.Conflict, "overflow")
-	case exists:
+	case c.expires != 0, exists && !isCurrent:
 		c.value = sum.Int64()
 	default:
-		c = newCounter(at, sum.Int64(), req.Ttl)
+		c = newCounter(at, sum.Int64(), req.Ttl, req.ExpiresAt)
 	}
-
-	m.Put(at, req.Key, c)
-	return c.change(true), nil
+	return m.store(at, req.Key, c), nil
 }
 
 func (m *model) set(at *models.ExecContext, req *pb.SetRequest) (*pb.Change, error) {
-	if old, _ := m.current(at, req.Key); req.IfValue != nil && *req.IfValue != old.value {
+	old, exists := m.current(at, req.Key)
+	if (req.IfAbsent && exists) || (req.IfValue != nil && *req.IfValue != old.value) {
 		return old.change(false), nil
 	}
-	c := newCounter(at, req.GetValue(), req.Ttl)
-	m.Put(at, req.Key, c)
-	return c.change(true), nil
+
+	c := newCounter(at, req.GetValue(), req.Ttl, req.ExpiresAt)
+	if req.KeepTtl {
+		c.expires = old.expires
+	}
+	return m.store(at, req.Key, c), nil
+}
+
+func (m *model) expire(at *models.ExecContext, req *pb.ExpireRequest) (*pb.Change, error) {
+	old, exists := m.current(at, req.Key)
+	if !exists {
+		return old.change(false), nil
+	}
+	return m.store(at, req.Key, newCounter(at, old.value, req.Ttl, req.ExpiresAt)), nil
+}
+
+// store applies a change. An expiry in the past removes the counter.
+func (m *model) store(at *models.ExecContext, key string, c counter) *pb.Change {
+	if c.expires != 0 && c.expires <= at.Now {
+		m.Delete(key)
+	} else {
+		m.Put(at, key, c)
+	}
+	return c.change(true)
 }
 
 func (m *model) remove(at *models.ExecContext, req *pb.DeleteRequest) (*pb.DeleteResponse, error) {

@@ -16,15 +16,23 @@ import (
 )
 
 // load is the counters workload. All test clients use the same few keys, to create contention.
-type load struct{}
+type load struct {
+	changesExpiry bool // also send the requests that need fsm.KeyValueLevel
+}
 
 const numKeys = 12
 
 func randomKey(proc *models.Process) string { return fmt.Sprint("stock/", proc.Rand.IntN(numKeys)) }
 
 // Callers implements models.Load.
-func (load) Callers() []models.Caller {
-	return []models.Caller{{Step: add}, {Step: randomWrite}, {Step: get, ReadOnly: true}}
+func (l load) Callers() []models.Caller {
+	write := func(proc *models.Process) error {
+		if l.changesExpiry && proc.Rand.IntN(4) == 0 {
+			return changeExpiry(proc)
+		}
+		return randomWrite(proc)
+	}
+	return []models.Caller{{Step: add}, {Step: write}, {Step: get, ReadOnly: true}}
 }
 
 func seconds(ttl float64) time.Duration { return time.Duration(ttl * float64(time.Second)) }
@@ -75,8 +83,29 @@ func randomWrite(proc *models.Process) error {
 		return add(proc)
 	}
 
+	return set(proc, req)
+}
+
+// changeExpiry sends an Expire, or a Set that keeps the expiry or only creates a counter.
+func changeExpiry(proc *models.Process) error {
+	key := randomKey(proc)
+	switch proc.Rand.IntN(3) {
+	case 0:
+		return set(proc, &pb.SetRequest{Key: key, Value: new(proc.Rand.Int64N(9)), KeepTtl: true})
+	case 1:
+		return set(proc, &pb.SetRequest{Key: key, Value: new(proc.Rand.Int64N(9)), Ttl: 5, IfAbsent: true})
+	}
+
+	ttl := float64(proc.Rand.IntN(3) * 2)
+	req := &pb.ExpireRequest{Key: key, Ttl: ttl, Persist: ttl == 0}
+	return models.Send(proc, name, pb.OpExpire, req, func(ctx context.Context, req *pb.ExpireRequest) (*pb.Change, error) {
+		return toProtoChange(proc.Client.Counters().Expire(ctx, req.Key, counters.Expiry{TTL: seconds(req.Ttl), Persist: req.Persist}))
+	})
+}
+
+func set(proc *models.Process, req *pb.SetRequest) error {
 	return models.Send(proc, name, pb.OpSet, req, func(ctx context.Context, req *pb.SetRequest) (*pb.Change, error) {
-		opts := &counters.SetOptions{IfValue: req.IfValue, TTL: seconds(req.Ttl)}
+		opts := &counters.SetOptions{IfValue: req.IfValue, IfAbsent: req.IfAbsent, TTL: seconds(req.Ttl), KeepTTL: req.KeepTtl}
 		return toProtoChange(proc.Client.Counters().Set(ctx, req.Key, *req.Value, opts))
 	})
 }
