@@ -57,7 +57,7 @@ func TestEveryPutAcceptsWhatItsGetReturns(t *testing.T) {
 	otherShape := []protoreflect.Name{"Preferences", "ExperimentResults", "ListClientsResponse"}
 	withoutGet := []string{
 		"/api/v1/flag-sets/{project=*}/split", "/api/v1/keys/{name=*}/quota", "/api/v1/users/{user_id=*}/devices/{device_id=*}",
-		"/api/v1/metric-metadata/{metric=*}",
+		"/api/v1/metric-metadata/{metric=*}", "/api/v1/kv:quota",
 	}
 
 	table := routes(New(Options{Types: all.Types, Metrics: NewMetrics()}).serviceNames())
