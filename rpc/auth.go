@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -8,7 +9,9 @@ import (
 	"net/http"
 	"net/netip"
 	"strings"
+	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/health/grpc_health_v1"
@@ -17,6 +20,7 @@ import (
 
 	"github.com/holdfastdb/holdfast/internal/protocol/forwarded"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/preauth"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -165,6 +169,100 @@ func (s *Server) identifyRequest(r *http.Request) (*http.Request, error) {
 		return r.WithContext(ctx), err
 	}
 	return r.WithContext(access.With(ctx, p)), s.trust(ctx, p)
+}
+
+// PasswordEnv returns the environment for the server of a serve.PasswordPort, once the node is open. required is true if the port
+// requires a credential.
+func (s *Server) PasswordEnv(port *serve.PasswordPort, l net.Listener, required bool) serve.PasswordEnv {
+	open := s.open.Load()
+	requests := s.options.Metrics.requests.total.WithLabelValues(string(port.Area))
+	seconds := s.options.Metrics.requests.seconds.WithLabelValues(string(port.Area))
+
+	return serve.PasswordEnv{
+		Listener: l, Node: open.node, Local: serve.Local{Table: open.table}, Log: s.options.Log, Budget: s.budget, Serving: s.ready,
+		Client: func(c net.Conn) serve.PasswordClient {
+			return &passwordClient{server: s, conn: c, addr: c.RemoteAddr(), required: required, requests: requests, seconds: seconds}
+		},
+	}
+}
+
+// passwordClient implements serve.PasswordClient.
+type passwordClient struct {
+	server   *Server
+	conn     net.Conn
+	addr     net.Addr
+	required bool
+	quota    *access.Quota // of the current principal; may be nil
+	requests prometheus.Counter
+	seconds  prometheus.Observer
+
+	// The batch in progress. At most one of busy and preauthConn is set.
+	size        int
+	began       time.Time
+	busy        *connection
+	preauthConn *preauth.Conn
+}
+
+// Authenticate implements serve.PasswordClient.
+func (c *passwordClient) Authenticate(ctx context.Context, password string) (*access.Principal, error) {
+	token, err := tokenOf(nil, []string{password})
+	if err != nil {
+		return nil, err
+	}
+
+	var state *tls.ConnectionState
+	if secured, ok := c.conn.(interface{ ConnectionState() tls.ConnectionState }); ok {
+		state = new(secured.ConnectionState())
+	}
+
+	ctx = peer.NewContext(ctx, &peer.Peer{Addr: c.addr})
+	from, _ := netip.ParseAddrPort(c.addr.String()) // only TCP clients have an address
+	p, err := c.server.Authenticate(ctx, credentialOf(token, state, from), c.required)
+	if err != nil {
+		return nil, err
+	}
+
+	if err := c.server.trust(access.With(ctx, p), p); err != nil {
+		return nil, err
+	}
+	c.quota = p.Quota
+	return p, nil
+}
+
+// Begin implements serve.PasswordClient.
+func (c *passwordClient) Begin(requests int) (err error) {
+	c.preauthConn = nil
+	if remote, ok := c.addr.(remoteAddr); ok && remote.connection.unauthenticated.Load() {
+		if !remote.connection.preauthConn.Begin(1) {
+			return errUnauthenticatedLimit
+		}
+		c.preauthConn = remote.connection.preauthConn
+	}
+
+	c.size = requests
+	c.began = time.Now()
+	c.busy, err = beginRequest(c.addr)
+	if err = cmp.Or(c.quota.Enter(requests), err); err != nil {
+		c.leave()
+	}
+	return err
+}
+
+// End implements serve.PasswordClient.
+func (c *passwordClient) End() {
+	c.leave()
+	if c.size > 0 {
+		c.requests.Add(float64(c.size))
+		c.seconds.Observe(time.Since(c.began).Seconds())
+	}
+}
+
+func (c *passwordClient) leave() {
+	c.quota.Leave(c.size)
+	c.busy.endRequest()
+	if c.preauthConn != nil {
+		c.preauthConn.End()
+	}
 }
 
 // forwardedClient returns the client address that a trusted proxy reports in X-Forwarded-For, with port 0. It returns false

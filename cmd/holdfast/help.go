@@ -80,6 +80,7 @@ func topics() []topic {
 		{"Console and logs", "console* log-* pprof flight-recorder"},
 		{"Short links", "redirect* link-* block-list click-retention"},
 		{"Protocols of task queues", "sqs beanstalk*"},
+		{"Key-value entries", "redis"},
 		{"Other data types", "*"},
 	}
 }

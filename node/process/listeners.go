@@ -95,15 +95,23 @@ func (p *Process) watchCertificates(g *guard, metrics *rpc.Metrics) {
 	p.wg.Go(func() { g.certs.Run(ctx) })
 }
 
-// protect adds connection limits and TLS to the listener of a gRPC or HTTP server. files is the server's file descriptor budget.
+// protect adds connection limits and TLS to a listener whose server checks credentials itself. files is the server's file descriptor budget.
 func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 	port := servertls.Port{Optional: g.cfg.TLS.Optional, PlaintextResponse: useHTTPSResponse}
 	maxPreauth := min(max(files/4, 1), maxPreauthConns)
 	bound := rpc.LimitListener
-	isSigned := slices.ContainsFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name && l.Signed != nil })
+
+	var declared serve.Listener // zero for the node's own listeners
+	if i := slices.IndexFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name }); i >= 0 {
+		declared = g.cfg.Listeners[i]
+	}
+
 	switch {
-	case isSigned:
+	case declared.Signed != nil:
 		port.Config = g.certs.Private(tls.NoClientCert, "http/1.1")
+	case declared.Password != nil:
+		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven)
+		port.PlaintextResponse = declared.Password.UseTLS
 	case name == "peer": // package raftnet has its own TLS and its own limits for unauthenticated clients
 		maxPreauth = 0
 	case name == "grpc":
@@ -113,17 +121,16 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		port.Config = g.certs.Private(tls.VerifyClientCertIfGiven, "http/1.1")
 	default: // a serve.PublicPort
 		bound = rpc.LimitPublicListener
-		port.Config = g.publicConfig(name)
+		port.Config = g.certs.Public(declared.Public.Certificates, declared.Public.UsesACME())
 		port.Optional = false
 		maxPreauth = min(files, maxPublicPreauthConns)
 
-		isForRoutes := func(l serve.Listener) bool { return l.Name == name && l.Public.Routes }
-		if slices.ContainsFunc(g.cfg.Listeners, isForRoutes) { // clients with a ticket or a write key need connections too
+		if declared.Public.Routes { // clients with a ticket or a write key need connections too
 			maxPreauth = min(max(files/2, 1), maxPublicPreauthConns)
 		}
 	}
 
-	if name != "grpc" && name != "peer" { // the other listeners serve HTTP/1.1, which has no flow control of its own
+	if name != "grpc" && name != "peer" { // the protocols of the other listeners have no flow control of their own
 		l = limitUnsent(l)
 	}
 
@@ -137,13 +144,6 @@ func (g *guard) protect(name string, l net.Listener, files int) net.Listener {
 		return l
 	}
 	return g.wrapTLS(name, l, port)
-}
-
-// publicConfig returns the TLS configuration of the serve.PublicPort with the given name.
-func (g *guard) publicConfig(name string) *tls.Config {
-	i := slices.IndexFunc(g.cfg.Listeners, func(l serve.Listener) bool { return l.Name == name })
-	public := g.cfg.Listeners[i].Public
-	return g.certs.Public(public.Certificates, public.UsesACME())
 }
 
 // limitPreauth limits the number of unauthenticated connections on l to maxConns.

@@ -39,7 +39,8 @@ func openPorts(ctx context.Context, cfg *Config, g *guard, files fileBudget) (po
 	return ports, nil
 }
 
-// serveThirdParty starts the servers of third-party protocols, which share one connection limit. Close stops them.
+// serveThirdParty starts the servers of third-party protocols that are not based on HTTP. Those without authentication share the given
+// connection limit. Close stops them.
 func (p *Process) serveThirdParty(g *guard, connections int) error {
 	local, err := p.server.Local()
 	if err != nil {
@@ -50,6 +51,9 @@ func (p *Process) serveThirdParty(g *guard, connections int) error {
 	for _, pt := range p.ports {
 		if pt.ThirdParty != nil {
 			foreign = append(foreign, pt)
+		}
+		if pt.Password != nil {
+			pt.stop = pt.Password.Serve(p.server.PasswordEnv(pt.Password, pt.socket, g.cfg.needsCredentials(pt.socket)))
 		}
 	}
 

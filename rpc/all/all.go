@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/files"
 	"github.com/holdfastdb/holdfast/rpc/types/flags"
 	"github.com/holdfastdb/holdfast/rpc/types/kv"
+	"github.com/holdfastdb/holdfast/rpc/types/kv/redis"
 	"github.com/holdfastdb/holdfast/rpc/types/limits"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
 	"github.com/holdfastdb/holdfast/rpc/types/metrics"
@@ -44,7 +45,7 @@ func With(credentials keys.Options, backups backup.Options) serve.Types {
 		activity.Type,
 		metrics.Type,
 		suggest.Type,
-		kv.Type,
+		kv.Type, redis.Type,
 		users.Type, approvals.Type, audit.Type, keys.Type(credentials),
 	}
 

@@ -9,6 +9,7 @@ import (
 
 	"github.com/spf13/pflag"
 
+	"github.com/holdfastdb/holdfast/rpc/budget"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/security/servertls"
 )
@@ -35,7 +36,7 @@ func OptionsOf[O Options](env Env, defaults func() O) O {
 }
 
 // Listener declares a port of a data type. The node opens the port and adds TLS and the limits for unauthenticated
-// clients. Exactly one of Public, ThirdParty and Signed is set.
+// clients. Exactly one of Public, ThirdParty, Signed and Password is set.
 type Listener struct {
 	// Name is the name of the flag that sets Addr. It also identifies the listener in --plaintext, in metrics and in
 	// the line that the server prints when it is ready.
@@ -48,6 +49,47 @@ type Listener struct {
 	ThirdParty *ThirdPartyPort
 	// Signed makes this a port for an HTTP protocol with signed requests, such as SQS.
 	Signed *SignedPort
+	// Password makes this a port for a protocol whose connections log in with a password, such as that of Redis.
+	Password *PasswordPort
+}
+
+// PasswordPort serves a protocol whose clients send an API key as the password of a connection. The rules of the --grpc port apply: TLS,
+// client certificates, --anonymous, and the limits on connections.
+type PasswordPort struct {
+	// Area is what the protocol gives access to.
+	Area access.Area
+	// UseTLS is the protocol's error for a client that connects without the TLS that the port requires.
+	UseTLS string
+	// Serve starts the server. stop is called during shutdown while the shards still have a quorum, and must return
+	// when its context is done.
+	Serve func(PasswordEnv) (stop func(context.Context))
+}
+
+// PasswordEnv is what a node provides to the server of a PasswordPort.
+type PasswordEnv struct {
+	Listener net.Listener
+	Node     Node
+	// Local calls the node's operations in-process.
+	Local Local
+	Log   *slog.Logger
+	// Budget is the node's memory for requests in progress.
+	Budget *budget.Budget
+	// Serving returns an error while clients should use another node, as /readyz does.
+	Serving func() error
+	// Client returns the client of a connection from Listener.
+	Client func(net.Conn) PasswordClient
+}
+
+// PasswordClient applies the node's access rules to one connection of a PasswordPort. It is not safe for concurrent use.
+type PasswordClient interface {
+	// Authenticate returns the principal for a password, which is empty if the client has not sent one. Success lifts the limits
+	// for unauthenticated connections.
+	Authenticate(ctx context.Context, password string) (*access.Principal, error)
+	// Begin admits a batch of requests, or returns an Overloaded error. Until End is called, the requests count toward the quota of the
+	// API key, and the connection cannot be evicted. The server must not wait for the client in between.
+	Begin(requests int) error
+	// End completes a batch that Begin has admitted, and records it in the node's metrics.
+	End()
 }
 
 // SignedPort serves an HTTP protocol whose requests are signed with an access key. As on the --http port, clients need

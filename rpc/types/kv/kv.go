@@ -33,27 +33,21 @@ var Type = serve.Type{
 	Open:       open,
 }
 
-type service struct {
-	node  serve.Node
-	quota *Quota
-}
-
 func open(env serve.Env) (*serve.Service, error) {
-	quota, err := openQuota(env)
+	e, err := openEngine(env)
 	if err != nil {
 		return nil, err
 	}
 
-	s := service{env.Node, quota}
-	return &serve.Service{Engine: quota, Ops: []serve.Op{
-		keyOp(quota, "Get", pb.OpGet, serve.Read, serve.Traffic, getAction, getResponse),
-		keyOp(quota, "Set", pb.OpSet, serve.Write, serve.DataChange, setAction, writeResponse),
-		keyOp(quota, "Delete", pb.OpDelete, serve.Write, serve.DataChange, deleteAction, deleteResponse),
-		keyOp(quota, "Increment", pb.OpIncrement, serve.Write, serve.Traffic, incrementAction, incrementResponse),
-		keyOp(quota, "Expire", pb.OpExpire, serve.Write, serve.Traffic, expireAction, writeResponse),
-		serve.Handled("List", 0, serve.Read, serve.DataRead, s.list).Filtered(),
-		serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, quota.getUsage),
-		serve.Handled("SetQuota", 0, serve.Admin, serve.ConfigChange, quota.set),
+	return &serve.Service{Engine: e, Ops: []serve.Op{
+		keyOp(e, "Get", pb.OpGet, serve.Read, serve.Traffic, getAction, getResponse),
+		keyOp(e, "Set", pb.OpSet, serve.Write, serve.DataChange, setAction, writeResponse),
+		keyOp(e, "Delete", pb.OpDelete, serve.Write, serve.DataChange, deleteAction, deleteResponse),
+		keyOp(e, "Increment", pb.OpIncrement, serve.Write, serve.Traffic, incrementAction, incrementResponse),
+		keyOp(e, "Expire", pb.OpExpire, serve.Write, serve.Traffic, expireAction, writeResponse),
+		serve.Handled("List", 0, serve.Read, serve.DataRead, e.list).Filtered(),
+		serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, e.getUsage),
+		serve.Handled("SetQuota", 0, serve.Admin, serve.ConfigChange, e.setQuota),
 	}}, nil
 }
 
@@ -64,7 +58,7 @@ type keyRequest[Q any] interface {
 }
 
 // keyOp declares an operation on one entry. action validates and converts everything in the request but its key.
-func keyOp[Q any, P keyRequest[Q]](quota *Quota, method string, number uint8, role serve.Access, class serve.AuditClass,
+func keyOp[Q any, P keyRequest[Q]](e *Engine, method string, number uint8, role serve.Access, class serve.AuditClass,
 	action func(P, *check.Fields) *pb.Action, respond func(key string, out *pb.Outcome) (proto.Message, error),
 ) serve.Op {
 	plan := func(req P, _ serve.RequestIdentity) (serve.Step, error) {
@@ -83,14 +77,14 @@ func keyOp[Q any, P keyRequest[Q]](quota *Quota, method string, number uint8, ro
 		}
 
 		finish := func(d serve.StepResult) (proto.Message, error) {
-			result, err := quota.Outcomes(d)
+			result, err := e.Outcomes(d)
 			if err != nil {
 				return nil, err
 			}
 			return respond(a.Key, result.Outcomes[0])
 		}
 
-		call := quota.Call(&pb.Transaction{Actions: []*pb.Action{a}})
+		call := e.Call(&pb.Transaction{Actions: []*pb.Action{a}})
 		return serve.Step{Slot: kv.SlotOf(a.Key), Call: call, FastPath: finish}, nil
 	}
 
@@ -221,12 +215,12 @@ func timestampOf(expiresAtMs int64) *timestamppb.Timestamp {
 	return message.Timestamp(fsm.Time(min(expiresAtMs, kv.LatestExpiry)))
 }
 
-func (s service) list(ctx context.Context, req *pb.ListRequest) (_ *pb.ListResponse, err error) {
+func (e *Engine) list(ctx context.Context, req *pb.ListRequest) (_ *pb.ListResponse, err error) {
 	resp := &pb.ListResponse{}
 	query := fsm.Call{Type: pb.TypeID, Op: kv.OpList}
 	readable := tenant.From(ctx, serve.Read, Area)
-	resp.NextPageToken, err = serve.List(ctx, s.node, query, req, readable.Patterns(), func(key string, e *pb.StoredEntry) {
-		resp.Entries = append(resp.Entries, entryOf(key, e.Value, e.ExpiresAtMs))
+	resp.NextPageToken, err = serve.List(ctx, e.node, query, req, readable.Patterns(), func(key string, row *pb.StoredEntry) {
+		resp.Entries = append(resp.Entries, entryOf(key, row.Value, row.ExpiresAtMs))
 	})
 	return resp, err
 }

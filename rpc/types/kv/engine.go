@@ -30,12 +30,12 @@ const (
 	measureTimeout                           = 2 * time.Second
 )
 
-// Quota enforces the byte quota on the transactions that this node sends. It is safe for concurrent use.
+// Engine encodes the transactions that this node sends in any protocol, and enforces the byte quota on them. It is safe for concurrent use.
 //
 // The node only tells each transaction how many bytes are left, and the shard rejects one that needs more. A write therefore never
 // waits for a measurement, as it can with quota.Tracker, and overwriting an entry needs no free quota. Concurrent writes can exceed
 // the quota by what they add between two measurements.
-type Quota struct {
+type Engine struct {
 	node    serve.Node
 	setting *serve.Settings[pb.Quota, *pb.Quota]
 	// used is the last measurement plus what this node's transactions have added since, in bytes.
@@ -43,40 +43,40 @@ type Quota struct {
 	written sleep.Wakeup
 }
 
-func openQuota(env serve.Env) (*Quota, error) {
+func openEngine(env serve.Env) (*Engine, error) {
 	setting, err := quotaSetting.Open(env)
 	if err != nil {
 		return nil, err
 	}
 
-	q := &Quota{node: env.Node, setting: setting, written: sleep.NewWakeup()}
+	e := &Engine{node: env.Node, setting: setting, written: sleep.NewWakeup()}
 	gauge := func(name, help string, value func() int64) {
 		env.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) }))
 	}
-	gauge("holdfast_kv_used_bytes", "Size of all key-value entries, as this node last saw it.", q.used.Load)
-	gauge("holdfast_kv_quota_bytes", "Quota of all key-value entries; 0 means no limit.", q.limit)
+	gauge("holdfast_kv_used_bytes", "Size of all key-value entries, as this node last saw it.", e.used.Load)
+	gauge("holdfast_kv_quota_bytes", "Quota of all key-value entries; 0 means no limit.", e.limit)
 
-	env.Go(q.keepMeasuring)
-	return q, nil
+	env.Go(e.keepMeasuring)
+	return e, nil
 }
 
 // limit returns the quota in bytes, or 0 if there is none.
-func (q *Quota) limit() int64 {
-	if s, ok := q.setting.Get(quotaName); ok {
+func (e *Engine) limit() int64 {
+	if s, ok := e.setting.Get(quotaName); ok {
 		return s.Value.QuotaBytes
 	}
 	return quota.DefaultInCluster
 }
 
 // Call returns the call that executes a transaction within the quota. It sets t.MaxGrowth.
-func (q *Quota) Call(t *pb.Transaction) fsm.Call {
+func (e *Engine) Call(t *pb.Transaction) fsm.Call {
 	op := kv.OpFor(t.Actions)
 	if op == kv.OpWrite {
-		q.written.Signal()
+		e.written.Signal()
 
 		// Far from the quota, no transaction can reach it, and the field would only lengthen the log.
-		limit := q.limit()
-		if free := limit - q.used.Load(); limit != 0 && free < 2*sizes.MaxFrame {
+		limit := e.limit()
+		if free := limit - e.used.Load(); limit != 0 && free < 2*sizes.MaxFrame {
 			t.MaxGrowth = new(max(free, 0))
 		}
 	}
@@ -86,7 +86,7 @@ func (q *Quota) Call(t *pb.Transaction) fsm.Call {
 }
 
 // Outcomes decodes the result of a call from Call, and counts its change of the usage.
-func (q *Quota) Outcomes(d serve.StepResult) (*pb.Outcomes, error) {
+func (e *Engine) Outcomes(d serve.StepResult) (*pb.Outcomes, error) {
 	if err := d.Err(); err != nil {
 		return nil, err
 	}
@@ -97,29 +97,29 @@ func (q *Quota) Outcomes(d serve.StepResult) (*pb.Outcomes, error) {
 	}
 
 	if result.Growth != 0 && !d.Replayed {
-		q.used.Add(result.Growth)
+		e.used.Add(result.Growth)
 	}
 	return result, nil
 }
 
 // keepMeasuring measures the usage while this node receives writes, until ctx is done.
-func (q *Quota) keepMeasuring(ctx context.Context) {
+func (e *Engine) keepMeasuring(ctx context.Context) {
 	for {
 		// Near the quota, measure even without writes. Otherwise the next one could be rejected although entries have long expired.
-		if limit := q.limit(); limit == 0 || q.used.Load() < limit/2 {
+		if limit := e.limit(); limit == 0 || e.used.Load() < limit/2 {
 			select {
-			case <-q.written:
+			case <-e.written:
 			case <-ctx.Done():
 				return
 			}
 		}
 
 		measuring, cancel := context.WithTimeout(ctx, measureTimeout)
-		_, _ = q.measure(measuring) // while a shard is unavailable, the estimate stays in use
+		_, _ = e.measure(measuring) // while a shard is unavailable, the estimate stays in use
 		cancel()
 
 		interval := measureInterval
-		if t := q.node.Topology(); t != nil {
+		if t := e.node.Topology(); t != nil {
 			interval += time.Duration(len(t.Shards)) * measureIntervalPerShard
 		}
 		if sleep.For(ctx, interval) != nil {
@@ -129,9 +129,9 @@ func (q *Quota) keepMeasuring(ctx context.Context) {
 }
 
 // measure sums the usage of all shards, and replaces the estimate.
-func (q *Quota) measure(ctx context.Context) (*pb.Usage, error) {
-	total := &pb.Usage{QuotaBytes: q.limit()}
-	err := serve.EachShard(ctx, q.node, fsm.Call{Type: pb.TypeID, Op: kv.OpUsage}, func(_ uint32, body []byte) error {
+func (e *Engine) measure(ctx context.Context) (*pb.Usage, error) {
+	total := &pb.Usage{QuotaBytes: e.limit()}
+	err := serve.EachShard(ctx, e.node, fsm.Call{Type: pb.TypeID, Op: kv.OpUsage}, func(_ uint32, body []byte) error {
 		var shard pb.StoredUsage
 		err := shard.UnmarshalVT(body)
 		total.Entries += shard.Entries
@@ -144,25 +144,25 @@ func (q *Quota) measure(ctx context.Context) (*pb.Usage, error) {
 
 	// Writes that raced with the queries may be missing until the next measurement. Adding them could count them twice, and so reject
 	// writes that fit.
-	q.used.Store(total.UsedBytes)
+	e.used.Store(total.UsedBytes)
 	return total, nil
 }
 
-func (q *Quota) getUsage(ctx context.Context, _ *pb.GetUsageRequest) (*pb.Usage, error) {
-	if err := q.setting.CatchUp(ctx); err != nil {
+func (e *Engine) getUsage(ctx context.Context, _ *pb.GetUsageRequest) (*pb.Usage, error) {
+	if err := e.setting.CatchUp(ctx); err != nil {
 		return nil, err
 	}
-	return q.measure(ctx)
+	return e.measure(ctx)
 }
 
-func (q *Quota) set(ctx context.Context, req *pb.SetQuotaRequest) (*pb.Quota, error) {
+func (e *Engine) setQuota(ctx context.Context, req *pb.SetQuotaRequest) (*pb.Quota, error) {
 	if req.QuotaBytes == nil {
 		return nil, serve.Invalidf("quota_bytes is required: use a number of bytes, or 0 for no limit")
 	}
-	if err := quota.Check(q.node, req.QuotaBytes); err != nil {
+	if err := quota.Check(e.node, req.QuotaBytes); err != nil {
 		return nil, err
 	}
 
-	stored, err := q.setting.Put(ctx, quotaName, &pb.Quota{QuotaBytes: *req.QuotaBytes}, serve.AnyRevision)
+	stored, err := e.setting.Put(ctx, quotaName, &pb.Quota{QuotaBytes: *req.QuotaBytes}, serve.AnyRevision)
 	return stored.Value, err
 }
