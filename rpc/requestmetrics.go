@@ -22,7 +22,7 @@ type requestMetrics struct {
 func newRequestMetrics() requestMetrics {
 	return requestMetrics{
 		total: prometheus.NewCounterVec(prometheus.CounterOpts{
-			Name: "holdfast_requests_total", Help: "SDK operations and gRPC, REST and OFREP calls that this node served.",
+			Name: "holdfast_requests_total", Help: "SDK operations and gRPC, REST, OFREP, SQS and Redis calls that this node served.",
 		}, []string{"area"}),
 		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
 			Name: "holdfast_request_seconds", Help: "Time to respond to a frame or a call, except long polls.", Buckets: latencyBuckets,

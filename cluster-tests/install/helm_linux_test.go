@@ -115,6 +115,16 @@ func TestChartConfiguresFileStorageAndWorkers(t *testing.T) {
 	}
 }
 
+func TestChartServesRedisClients(t *testing.T) {
+	t.Parallel()
+	node := render(t, "redis.enabled=true", "redis.tls=false").set.Spec.Template.Spec.Containers[0]
+
+	hasPort := slices.Contains(node.Ports, core.ContainerPort{Name: "redis", ContainerPort: 6379})
+	if !hasPort || !slices.Contains(node.Args, "--redis=:6379") || !slices.Contains(node.Args, "--plaintext=redis") {
+		t.Errorf("got the ports %v and the arguments %v, want --redis without TLS on port 6379", node.Ports, node.Args)
+	}
+}
+
 func TestChartRejectsInvalidValues(t *testing.T) {
 	t.Parallel()
 	requireTools(t, "helm")

@@ -230,7 +230,7 @@ func TestAllListenersUseTLS(t *testing.T) {
 	c := newTLSCluster(t)
 	other := newTLSCluster(t)
 	c.runCert("node n1 --days 20", "client reader --grant read", "client worker --grant write:queues")
-	c.start("--bootstrap --replicas 1 --redirect 127.0.0.1:0 --beanstalk :0 --beanstalk-key-file DIR/key")
+	c.start("--bootstrap --replicas 1 --redirect 127.0.0.1:0 --beanstalk :0 --beanstalk-key-file DIR/key --redis :0")
 	n := c.nodes[0]
 	c.writeFile("key", c.runAsAdmin("key create jobs --grant write:queues"))
 
@@ -251,6 +251,17 @@ func TestAllListenersUseTLS(t *testing.T) {
 	c.must(err)
 	storedSecret, _ := os.ReadFile(filepath.Join(c.dir, "data1", "join-secret"))
 	expect("join secret", string(storedSecret), string(secret))
+
+	askRedis := func(conn net.Conn, err error) string {
+		c.must(err)
+		defer conn.Close()
+		_, _ = io.WriteString(conn, "GET a\r\n")
+		line, _ := bufio.NewReader(conn).ReadString('\n')
+		return line
+	}
+	expect("Redis with a certificate", askRedis(tls.Dial("tcp", n["redis"], c.config("reader"))), "$-1")
+	expect("Redis without a credential", askRedis(tls.Dial("tcp", n["redis"], c.config(""))), "NOAUTH")
+	expect("plain Redis", askRedis(new(net.Dialer).DialContext(t.Context(), "tcp", n["redis"])), "rediss://")
 
 	for name, want := range map[string]bool{"worker": true, "reader": false, "": false} {
 		conn, err := tls.Dial("tcp", n["beanstalk"], c.config(name))
@@ -318,6 +329,7 @@ func TestCertRenewalKeepsHostsAndSecretFilesArePrivate(t *testing.T) {
 func TestUnprotectedListenersRequireExplicitFlag(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"dev --redirect :1":                                    "--plaintext redirect",
+		"dev --redis :1":                                       "--plaintext redis",
 		"dev --beanstalk :1 --insecure":                        "--beanstalk-open",
 		"dev --beanstalk :1 --tls-cert a --tls-key b":          "--beanstalk-open",
 		"dev --beanstalk :1 --tls-dir a --plaintext beanstalk": "--beanstalk-open",

@@ -20,3 +20,6 @@ auth: true
 #http: ":7480"
 #peer: ":7401"
 #gossip: ":7402"
+
+# To serve Redis clients. Their password is an API key.
+#redis: ":6379"

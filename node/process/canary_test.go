@@ -23,6 +23,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/rpc/security/keys"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/types/kv/redis"
 )
 
 // Canaries are marker values. Every secret and personal value in the test's requests contains one, so a leak can be found by searching.
@@ -275,7 +276,8 @@ func TestSecretsAndPersonalDataDoNotLeakIntoTelemetryOrAudit(t *testing.T) {
 	var log logBuffer
 	spans := newCollector(t)
 	g := startAuthNode(t, func(c *process.Config) {
-		c.Auth, c.Listeners = false, beanstalkAt("127.0.0.1:0", "")
+		c.Auth = false
+		c.Listeners = append(beanstalkAt("127.0.0.1:0", ""), (&redis.Flags{Addr: "127.0.0.1:0"}).Listeners()...)
 		c.Node.Tracer = spans.Tracer("n1", "")
 		c.Node.Logger = slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))
 	})
@@ -288,6 +290,10 @@ func TestSecretsAndPersonalDataDoNotLeakIntoTelemetryOrAudit(t *testing.T) {
 
 	for _, command := range []string{"put 0 0 9 6\r\ncanary", "peek-ready", "pause-tube default 1", "put 0 0 9 2\r\ncanary", canary} {
 		firstLine(t, g.Addr("beanstalk"), command+"\r\n")
+	}
+
+	for _, command := range []string{"SET canary canary", "INCR canary", "DEL canary", "AUTH hfk_canary", "SCAN 0 MATCH canary", "canary"} {
+		firstLine(t, g.Addr("redis"), strings.ReplaceAll(command, "canary", canary)+"\r\n")
 	}
 
 	g.sendCanariesOverGRPC(admin)

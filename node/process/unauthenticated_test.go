@@ -38,6 +38,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/public"
 	"github.com/holdfastdb/holdfast/rpc/types/activity/collect"
+	"github.com/holdfastdb/holdfast/rpc/types/kv/redis"
 	"github.com/holdfastdb/holdfast/rpc/types/links"
 )
 
@@ -122,6 +123,7 @@ func TestEveryPortRejectsUnauthenticatedClients(t *testing.T) {
 		c.Auth = false
 		c.Advertise = "127.0.0.1"
 		c.Listeners = append((&links.Options{Addr: all}).Listeners(), beanstalkAt(all, filepath.Join(t.TempDir(), "missing"))...)
+		c.Listeners = append(c.Listeners, (&redis.Flags{Addr: all}).Listeners()...)
 	})
 
 	t.Run("http and redirect", g.tryRoutes)
@@ -132,6 +134,12 @@ func TestEveryPortRejectsUnauthenticatedClients(t *testing.T) {
 	t.Run("beanstalk", func(t *testing.T) {
 		if got := firstLine(t, g.Addr("beanstalk"), "stats\r\n"); got != "PERMISSION_DENIED" {
 			t.Errorf("got %q, want PERMISSION_DENIED", got)
+		}
+	})
+
+	t.Run("redis", func(t *testing.T) {
+		if got := firstLine(t, g.Addr("redis"), "GET a\r\n"); !strings.HasPrefix(got, "-NOAUTH") {
+			t.Errorf("got %q, want NOAUTH", got)
 		}
 	})
 

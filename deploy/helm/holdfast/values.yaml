@@ -37,6 +37,12 @@ public:
   url: ""
   serviceType: ClusterIP
 
+# The listener for Redis clients, as port 6379 of the Service RELEASE. Their password is an API key.
+redis:
+  enabled: false
+  # With false, clients connect with redis:// instead of rediss://, and send their keys unencrypted.
+  tls: true
+
 # Pods that run holdfast file worker, for scans, thumbnails and other file processing steps.
 fileWorker:
   replicas: 0

@@ -9,6 +9,9 @@ spec:
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
     - {name: https, port: 7480, targetPort: https}
+    {{- if .Values.redis.enabled }}
+    - {name: redis, port: 6379, targetPort: redis}
+    {{- end }}
 ---
 apiVersion: v1
 kind: Service

@@ -74,6 +74,12 @@ spec:
             - --public=:7481
             - {{ required "set public.url to where the internet reaches the listener" .Values.public.url | print "--public-url=" | quote }}
             {{- end }}
+            {{- if .Values.redis.enabled }}
+            - --redis=:6379
+            {{- if not .Values.redis.tls }}
+            - --plaintext=redis
+            {{- end }}
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -95,6 +101,9 @@ spec:
             - {name: gossip, containerPort: 7402}
             {{- if .Values.public.enabled }}
             - {name: public, containerPort: 7481}
+            {{- end }}
+            {{- if .Values.redis.enabled }}
+            - {name: redis, containerPort: 6379}
             {{- end }}
           livenessProbe:
             httpGet: {scheme: HTTPS, port: 7480, path: /healthz}
