@@ -39,8 +39,9 @@ type Engine struct {
 	node    serve.Node
 	setting *serve.Settings[pb.Quota, *pb.Quota]
 	// used is the last measurement plus what this node's transactions have added since, in bytes.
-	used    atomic.Int64
-	written sleep.Wakeup
+	used atomic.Int64
+	// stale asks for a measurement.
+	stale sleep.Wakeup
 }
 
 func openEngine(env serve.Env) (*Engine, error) {
@@ -49,7 +50,7 @@ func openEngine(env serve.Env) (*Engine, error) {
 		return nil, err
 	}
 
-	e := &Engine{node: env.Node, setting: setting, written: sleep.NewWakeup()}
+	e := &Engine{node: env.Node, setting: setting, stale: sleep.NewWakeup()}
 	gauge := func(name, help string, value func() int64) {
 		env.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: name, Help: help}, func() float64 { return float64(value()) }))
 	}
@@ -72,7 +73,7 @@ func (e *Engine) limit() int64 {
 func (e *Engine) Call(t *pb.Transaction) fsm.Call {
 	op := kv.OpFor(t.Actions)
 	if op == kv.OpWrite {
-		e.written.Signal()
+		e.stale.Signal()
 
 		// Far from the quota, no transaction can reach it, and the field would only lengthen the log.
 		limit := e.limit()
@@ -98,24 +99,31 @@ func (e *Engine) Outcomes(d serve.StepResult) (*pb.Outcomes, error) {
 
 	if result.Growth != 0 && !d.Replayed {
 		e.used.Add(result.Growth)
+		e.stale.Signal() // a measurement in progress may overwrite the estimate without this write
 	}
 	return result, nil
 }
 
-// keepMeasuring measures the usage while this node receives writes, until ctx is done.
+// keepMeasuring measures the usage whenever the estimate could matter, until ctx is done.
 func (e *Engine) keepMeasuring(ctx context.Context) {
+	measuredLimit := int64(quota.DefaultInCluster)
 	for {
-		// Near the quota, measure even without writes. Otherwise the next one could be rejected although entries have long expired.
-		if limit := e.limit(); limit == 0 || e.used.Load() < limit/2 {
-			select {
-			case <-e.written:
-			case <-ctx.Done():
-				return
+		select {
+		case <-ctx.Done():
+			return
+		case <-e.stale:
+		case <-time.After(measureInterval):
+			// An idle node measures only near the quota, or if the quota has changed. Its next write would be misjudged otherwise.
+			if limit := e.limit(); limit == measuredLimit && (limit == 0 || e.used.Load() < limit/2) {
+				continue
 			}
 		}
 
+		limit := e.limit()
 		measuring, cancel := context.WithTimeout(ctx, measureTimeout)
-		_, _ = e.measure(measuring) // while a shard is unavailable, the estimate stays in use
+		if _, err := e.measure(measuring); err == nil { // while a shard is unavailable, the estimate stays in use
+			measuredLimit = limit
+		}
 		cancel()
 
 		interval := measureInterval
@@ -164,5 +172,6 @@ func (e *Engine) setQuota(ctx context.Context, req *pb.SetQuotaRequest) (*pb.Quo
 	}
 
 	stored, err := e.setting.Put(ctx, quotaName, &pb.Quota{QuotaBytes: *req.QuotaBytes}, serve.AnyRevision)
+	e.stale.Signal()
 	return stored.Value, err
 }

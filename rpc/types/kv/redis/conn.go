@@ -246,10 +246,18 @@ func (c *conn) authorize(actions []*pb.Action) error {
 
 		if !c.principal.May(role, kv.Area, a.Key) {
 			c.audit(a, nil)
-			return errorf("NOPERM No permissions to access a key: it needs the grant %s:%s", role, kv.Area)
+			return c.denial("access a key", role)
 		}
 	}
 	return nil
+}
+
+// denial returns the error for a missing grant. It does not name the key, because applications log their errors.
+func (c *conn) denial(activity string, role access.Role) error {
+	if c.principal.Name == access.AnonymousName {
+		return errNoAuth
+	}
+	return errorf("NOPERM No permissions to %s: it needs the grant %s:%s", activity, role, kv.Area)
 }
 
 // audit reports an action to the audit log as the equivalent gRPC request: as denied if the client lacks the grant, and otherwise

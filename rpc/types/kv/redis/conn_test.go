@@ -263,7 +263,7 @@ func TestGrantsLimitKeysAndTheAuditLogHasOnlyPseudonyms(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		records := fmt.Sprint(n.rest("GET", "audit?who=key:tenant", ""))
-		for _, want := range []string{"PERMISSION_DENIED", "operation:Set outcome:OK"} {
+		for _, want := range []string{"PERMISSION_DENIED", "operation:Set outcome:OK", "operation:List outcome:OK"} {
 			if !strings.Contains(records, want) {
 				n.t.Errorf("the audit log lacks %q: %s", want, records)
 			}

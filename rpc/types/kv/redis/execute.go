@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/kv"
 	"github.com/holdfastdb/holdfast/fsm"
@@ -28,6 +29,8 @@ const (
 	callOverhead = 8
 	// maxShardLag is how far the shard time of a read can be behind, in milliseconds; see maxLag in package node/shard.
 	maxShardLag = 250
+	// writeTimeout outlasts the node's attempts to send a frame, because only the node knows whether they may have had an effect.
+	writeTimeout = serve.RequestTimeout + time.Second
 )
 
 var (
@@ -289,7 +292,7 @@ func (c *conn) write(calls []*call) {
 		}
 	}
 
-	ctx, cancel := context.WithTimeout(c.ctx, serve.RequestTimeout)
+	ctx, cancel := context.WithTimeout(c.ctx, writeTimeout)
 	defer cancel()
 
 	out, err := c.server.Node.Do(ctx, calls[0].shard, frame)

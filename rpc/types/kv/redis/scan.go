@@ -44,7 +44,7 @@ func planScan(c *conn, args [][]byte) (plan, error) {
 
 	if !c.principal.MaySome(serve.Read, kv.Area) {
 		_ = c.server.Local.Admit(c.ctx, pb.KV_List_FullMethodName) // records the denial
-		return plan{}, errorf("NOPERM No permissions to run the 'scan' command: it needs the grant read:%s", kv.Area)
+		return plan{}, c.denial("run the 'scan' command", serve.Read)
 	}
 
 	// The scan runs as its reply is written, and so sees the earlier commands. The barrier keeps it from seeing later ones.
@@ -143,6 +143,10 @@ func (c *conn) scan(s scan) (keys []string, next uint64, _ error) {
 		if c.principal.May(serve.Read, kv.Area, text) && matchGlob(string(s.pattern), key) {
 			keys = append(keys, key)
 		}
+	}
+
+	if len(keys) > 0 { // the audit log records it as a list, which the client's grant for any of the keys allows
+		_ = c.server.Local.Observe(c.ctx, pb.KV_List_FullMethodName, pb.FormatKey(c.database, keys[0]), &pb.ListRequest{}, func() error { return nil })
 	}
 
 	if next >= endOfScan {
