@@ -28,6 +28,11 @@ type valkeyCase struct {
 	waitAOF bool // a write waits for the disks of the primary and of one replica, as a write to Holdfast does
 }
 
+var (
+	usualValkey   = valkeyCase{name: "Valkey"}
+	durableValkey = valkeyCase{name: "Valkey with WAITAOF", waitAOF: true}
+)
+
 // fleetRow compares one workload of holdfast bench with the same calls to Valkey.
 type fleetRow struct {
 	name, work string
@@ -37,13 +42,11 @@ type fleetRow struct {
 }
 
 func fleetRows() []fleetRow {
-	usual := valkeyCase{name: "Valkey"}
-	durable := valkeyCase{name: "Valkey with WAITAOF", waitAOF: true}
 	return []fleetRow{
-		{name: "add, fleet", work: "counter-add --fleet", commands: 1, valkey: []valkeyCase{durable, usual}},
-		{name: "get, fleet", work: "counter-get --fleet", isRead: true, commands: 1, valkey: []valkeyCase{usual}},
-		{name: "add, batched", work: "counter-add", commands: pipelineLength, valkey: []valkeyCase{durable, usual}},
-		{name: "get, batched", work: "counter-get", isRead: true, commands: pipelineLength, valkey: []valkeyCase{usual}},
+		{name: "add, fleet", work: "counter-add --fleet", commands: 1, valkey: []valkeyCase{durableValkey, usualValkey}},
+		{name: "get, fleet", work: "counter-get --fleet", isRead: true, commands: 1, valkey: []valkeyCase{usualValkey}},
+		{name: "add, batched", work: "counter-add", commands: pipelineLength, valkey: []valkeyCase{durableValkey, usualValkey}},
+		{name: "get, batched", work: "counter-get", isRead: true, commands: pipelineLength, valkey: []valkeyCase{usualValkey}},
 		{name: "add over REST", work: "rest-add"},
 	}
 }
@@ -71,8 +74,7 @@ func (s *settings) measureFleet(ctx context.Context) error {
 	}
 
 	var table strings.Builder
-	fmt.Fprintf(&table, "| %d calls in flight | system | ops/s | server CPU per call | client CPU per call | p50 | p99 | Holdfast vs. baseline |\n|%s\n",
-		manyCallers, strings.Repeat(" --- |", 8))
+	addFleetHeader(&table, fmt.Sprint(manyCallers, " calls in flight"))
 
 	for _, row := range fleetRows() {
 		if err := s.compareFleet(ctx, h, valkey, row, &table); err != nil {
@@ -103,18 +105,29 @@ func (s *settings) compareFleet(ctx context.Context, h *holdfastPeer, valkey *re
 		}
 	}
 
+	addFleetRows(table, row.name, own, row.valkey, baselines)
+	return nil
+}
+
+// addFleetHeader begins a table for addFleetRows. subject is the title of its first column.
+func addFleetHeader(table *strings.Builder, subject string) {
+	fmt.Fprintf(table, "| %s | system | ops/s | server CPU per call | client CPU per call | p50 | p99 | Holdfast vs. baseline |\n|%s\n",
+		subject, strings.Repeat(" --- |", 8))
+}
+
+// addFleetRows adds the medians of one workload: own has Holdfast's rounds, and baselines[i] those of valkey[i].
+func addFleetRows(table *strings.Builder, workload string, own []benchResult, valkey []valkeyCase, baselines [][]benchResult) {
 	addRow := func(system string, r benchResult, ratio string) {
 		fmt.Fprintf(table, "| %s | %s | %.0f | %.1f µs | %.1f µs | %s | %s | %s |\n",
-			row.name, system, r.PerSecond, r.ServerCPU, r.ClientCPU, formatMicros(r.P50), formatMicros(r.P99), ratio)
+			workload, system, r.PerSecond, r.ServerCPU, r.ClientCPU, formatMicros(r.P50), formatMicros(r.P99), ratio)
 	}
 
 	holdfast := medianResult(own)
 	addRow("Holdfast", holdfast, "")
-	for i, c := range row.valkey {
+	for i, c := range valkey {
 		baseline := medianResult(baselines[i])
 		addRow(c.name, baseline, fmt.Sprintf("%.2f×", holdfast.PerSecond/baseline.PerSecond))
 	}
-	return nil
 }
 
 // runValkey measures one round. Each caller uses a connection of its own from the client's pool.
@@ -123,19 +136,8 @@ func (s *settings) runValkey(ctx context.Context, valkey *redisPeer, keys []stri
 		return benchResult{}, err
 	}
 
-	var serverCPU, clientCPU []time.Duration
-	var usageErr error
-	l := load.Workload{Concurrency: manyCallers / row.commands, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration}
-	l.OnBoundary = func(context.Context) {
-		cpu, _, err := usageOf(valkey.processes)
-		if err != nil {
-			usageErr = err
-		}
-		serverCPU = append(serverCPU, cpu)
-		clientCPU = append(clientCPU, ownCPUTime())
-	}
-
-	r := l.Run(ctx, func(ctx context.Context, _, key int) error {
+	workload := load.Workload{Concurrency: manyCallers / row.commands, Keys: fewKeys, Warmup: s.warmup, Duration: s.duration}
+	result, err := measureRound(ctx, workload, valkey.processes, row.commands, func(ctx context.Context, _, key int) error {
 		_, err := valkey.client.Pipelined(ctx, func(p redis.Pipeliner) error {
 			for i := range row.commands {
 				if name := keys[(key+i)%fewKeys]; row.isRead {
@@ -151,18 +153,39 @@ func (s *settings) runValkey(ctx context.Context, valkey *redisPeer, keys []stri
 		})
 		return err
 	})
+	if err != nil {
+		return benchResult{}, err
+	}
+
+	fmt.Printf("%-58s %7.0f/s\n", row.name+", "+c.name, result.PerSecond)
+	return result, nil
+}
+
+// measureRound runs a workload from this process, and measures its CPU time and that of the servers. Each call of roundTrip must send
+// the given number of commands. Rates and CPU times are per command, and latencies per round trip. Any failed call fails the round.
+func measureRound(ctx context.Context, workload load.Workload, servers []*testproc.Process, commands int, roundTrip load.OpFunc) (benchResult, error) {
+	var serverCPU, clientCPU []time.Duration
+	var usageErr error
+	workload.OnBoundary = func(context.Context) {
+		cpu, _, err := usageOf(servers)
+		if err != nil {
+			usageErr = err
+		}
+		serverCPU = append(serverCPU, cpu)
+		clientCPU = append(clientCPU, ownCPUTime())
+	}
+
+	r := workload.Run(ctx, roundTrip)
 	if err := cmp.Or(r.SampleError, usageErr, ctx.Err()); err != nil {
 		return benchResult{}, err
 	}
 
-	calls := float64(r.Ops) * float64(row.commands)
-	result := benchResult{
+	calls := float64(r.Ops) * float64(commands)
+	return benchResult{
 		PerSecond: calls / r.Duration.Seconds(), P50: float64(r.P50.Microseconds()), P99: float64(r.P99.Microseconds()),
 		ServerCPU: float64((serverCPU[1] - serverCPU[0]).Microseconds()) / calls,
 		ClientCPU: float64((clientCPU[1] - clientCPU[0]).Microseconds()) / calls,
-	}
-	fmt.Printf("%-58s %7.0f/s\n", row.name+", "+c.name, result.PerSecond)
-	return result, nil
+	}, nil
 }
 
 // checkReplicas returns an error unless both replicas are online.

@@ -32,6 +32,7 @@ type holdfastPeer struct {
 	http        []string // HTTP addresses of all nodes
 	redirect    string   // address at which the first node serves link redirects
 	sqs         []string // SQS addresses of all nodes
+	redis       []string // Redis addresses of all nodes
 	names       []string // client and user names, indexed by the key of a load.OpFunc
 	tokens, ids []string // tokens and IDs of the sessions created by sessionStore.fill
 }
@@ -79,6 +80,7 @@ type clusterConfig struct {
 	client      client.Config
 	redirects   bool // the first node has a listener for short-link redirects
 	sqs         bool // every node has an SQS listener
+	redis       bool // every node has a Redis listener
 	// mayBeUnhealthy skips the wait for a healthy cluster, for one that has fewer nodes than replicas.
 	mayBeUnhealthy bool
 }
@@ -94,8 +96,8 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 		}
 	}()
 
-	// Each node needs five addresses: gRPC, HTTP, peer, gossip and SQS. One extra address is for the first node's redirect listener.
-	addrs, err := testproc.FreeAddrs(ctx, 5*nodes+1)
+	// Each node needs six addresses: gRPC, HTTP, peer, gossip, SQS and Redis. One extra address is for the first node's redirect listener.
+	addrs, err := testproc.FreeAddrs(ctx, 6*nodes+1)
 	if err != nil {
 		return nil, err
 	}
@@ -123,6 +125,11 @@ func startNodes(ctx context.Context, c clusterConfig) (_ *holdfastPeer, err erro
 		if c.sqs {
 			p.sqs = append(p.sqs, addrs[4*nodes+1+i])
 			args = append(args, "--sqs", p.sqs[i])
+		}
+
+		if c.redis {
+			p.redis = append(p.redis, addrs[5*nodes+1+i])
+			args = append(args, "--redis", p.redis[i])
 		}
 
 		n, err := startProcessTo(ctx, nil, c.binary, append(args, c.flags...)...)

@@ -145,6 +145,7 @@ var benchmarks = map[string]func(*settings, context.Context) error{
 	"metrics":       (*settings).measureMetrics,
 	"notifications": (*settings).measureNotifications,
 	"queues":        (*settings).measureQueues,
+	"resp":          (*settings).measureRESP,
 	"scaleout":      (*settings).measureScaleOut,
 	"sessions":      (*settings).measureSessions,
 	"shards":        (*settings).measureShards,
