@@ -176,6 +176,11 @@ chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update doc
 	CHAOS_MINUTES=$(CHAOS_MINUTES) CHAOS_DIR=$${CHAOS_DIR:-$(CURDIR)/bin/chaos} CHAOS_OUT=$${CHAOS_OUT-$(CURDIR)/docs/results/reliability.md} \
 		go test -count 1 -timeout 0 -v ./cluster-tests/chaos
 
+.PHONY: redis-failover
+redis-failover: ## count the acknowledged writes that Holdfast and Valkey lose in FAILOVERS (3) failovers of each kind, and update docs/results/redis-failover.md (13 minutes; needs root, ip, iptables and valkey-server)
+	FAILOVERS=$${FAILOVERS:-3} FAILOVER_OUT=$${FAILOVER_OUT-$(CURDIR)/docs/results/redis-failover.md} \
+		go test -count 1 -timeout 0 -v -run TestRedisFailoverComparedWithValkey ./cluster-tests/chaos
+
 .PHONY: upgrade
 upgrade: previous ## upgrade real clusters under load and faults; FROM is a git revision or a binary (the previous release)
 	UPGRADE_FROM='$(PREVIOUS)' go test -count 1 -timeout 30m -v -run "$${RUN:-TestUpgrade}" ./cluster-tests/chaos
@@ -213,6 +218,10 @@ scale: ## simulate clusters of SCALE_NODES ("5 10 25 100") nodes with ten shards
 sim-health: ## check health reports of degraded simulated clusters by stopping what they say is safe to lose, in HEALTH_ROUNDS (40) scenarios each
 	HEALTH_ROUNDS=$${HEALTH_ROUNDS:-40} go test -cpu 1 -count 1 -timeout 0 -v -run TestWhatHealthSays ./cluster-tests/sim
 
+.PHONY: sim-redis
+sim-redis: ## check that the Redis port is linearizable in REDIS_SEEDS (24) simulated clusters under faults and splits
+	REDIS_SEEDS=$${REDIS_SEEDS:-24} go test -cpu 1 -count 1 -timeout 0 -v -run TestRedisPortIsLinearizable ./cluster-tests/sim
+
 .PHONY: sim-tasks chaos-tasks
 sim-tasks: ## track TASKS (1000000) tasks through simulated clusters under faults
 	TASKS=$${TASKS:-1000000} go test -cpu 1 -count 1 -timeout 0 -v -run TestManyTasks ./cluster-tests/sim
@@ -244,6 +253,7 @@ bench-all: bench bench-splits bench-scaleout bench-background bench-large bench-
 
 bench: bench-program ## compare Holdfast with Valkey, etcd, Redis, flagd and NATS (an hour; needs valkey-server and redis-server)
 	$(MEASURE) -work fleet $(BENCH_FLAGS)
+	$(MEASURE) -work resp -warmup 1s -duration 4s $(BENCH_FLAGS)
 	$(MEASURE) -work limits $(BENCH_FLAGS)
 	$(MEASURE) -work sessions $(BENCH_FLAGS)
 	$(MEASURE) -work links $(BENCH_FLAGS)
@@ -255,10 +265,13 @@ bench: bench-program ## compare Holdfast with Valkey, etcd, Redis, flagd and NAT
 	$(MEASURE) -work bulk -rounds 5 $(BENCH_FLAGS)
 	$(OVERVIEW)
 
-.PHONY: bench-fleet bench-scaleout bench-background bench-large
+.PHONY: bench-fleet bench-resp bench-scaleout bench-background bench-large
 bench-fleet: bench-program ## compare 256 separate clients, and one that batches, with Valkey (7 minutes; needs valkey-server)
 	$(MEASURE) -work fleet $(BENCH_FLAGS)
 	$(OVERVIEW)
+
+bench-resp: bench-program ## compare the Redis port with Valkey, with 256 connections (5 minutes; needs valkey-server)
+	$(MEASURE) -work resp -warmup 1s -duration 4s $(BENCH_FLAGS)
 
 bench-scaleout: bench-program ## measure the CPU time of the busiest node with 3, 6 and 12 nodes, and 32 shards against 2 (12 minutes)
 	$(MEASURE) -work scaleout $(BENCH_FLAGS)

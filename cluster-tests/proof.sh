@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 logs=bin/proof
 
 # The parts in virtual time give the same results however slowly they run. So they use the CPU that real processes leave idle.
-virtual=(planted sim sim-health sim-splits sim-tasks)
+virtual=(planted sim sim-health sim-redis sim-splits sim-tasks)
 # suggest-scan does not need real time either. It runs in this group because this group finishes first.
 real=(chaos upgrade chaos-splits chaos-tasks suggest-scan)
 # These need the whole machine: fuzzing is limited by time, and the console has time limits.

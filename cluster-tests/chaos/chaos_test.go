@@ -105,6 +105,12 @@ func (s *settings) plan(kind string, nodes int) *Plan {
 		p.Kinds = []string{"split-fall-behind", "split-kill-leader", "kill-leader"}
 		p.EachFaultOnce = true
 		p.ShortLogs = true
+	case redisKind:
+		p.Kinds = []string{"kill-leader", "pause-leader", "partition-leader", "split", "vanish-leader", "split-kill-leader", "partition-one-way", "split-partition", "kill-all"}
+		p.EachFaultOnce = true
+		p.Types = all.WithRedis()
+		p.Redis = true
+		p.BalanceTypes = false
 	case lan:
 		p.Kinds = []string{"kill-leader", "transfer"}
 		p.Heartbeat = lanHeartbeat
@@ -178,7 +184,10 @@ func TestChaos(t *testing.T) {
 		// Alternate between three and five nodes. On each pass through the kinds, every kind switches to the other cluster size.
 		p := s.plan(kinds[i%len(kinds)], cmp.Or(s.nodes, []int{3, 5}[(i+i/len(kinds)*(len(kinds)+1))%2]))
 		p.Seed = s.seed + uint64(i)
-		p.Types = types
+		if p.Types == nil {
+			p.Types = types
+		}
+
 		name := fmt.Sprintf("%03d-%s-%d", i, p.Name, p.Nodes)
 		t.Logf("history %d (%d kinds in rotation): %s, %d nodes; %v until the deadline", i+1, len(kinds), p.Name, p.Nodes, max(0, time.Until(deadline)).Round(time.Second))
 

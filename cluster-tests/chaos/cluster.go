@@ -11,6 +11,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -66,6 +67,8 @@ type Options struct {
 	// Direct connects the nodes without proxies, for tests that cut no links. A proxy accepts connections on behalf of a dead
 	// node, which keeps the other nodes from noticing the crash immediately.
 	Direct bool
+	// Redis opens the Redis port of every node.
+	Redis bool
 	// Shards is the number of shards (default 4). Replicas is the replication factor (default: the number of nodes).
 	Shards, Replicas int
 	// Checksum is the interval at which replicas compare state checksums (default checksumInterval).
@@ -246,6 +249,11 @@ func (c *Cluster) Dial(timeout time.Duration) (*client.Client, error) {
 	return cl, nil
 }
 
+// dialRedis implements models.Process.DialRedis.
+func (c *Cluster) dialRedis(ctx context.Context, node int) (net.Conn, error) {
+	return new(net.Dialer).DialContext(ctx, "tcp", c.net.environment(node%c.opts.Nodes).redisAdvertised)
+}
+
 // command returns a CLI command that connects to the cluster, or to a specific node if args include --addr.
 func (c *Cluster) command(args ...string) *exec.Cmd {
 	if !slices.Contains(args, "--addr") {
@@ -394,6 +402,9 @@ func (n *Node) command() *exec.Cmd {
 	}, p.flags, n.join, strings.Fields(n.release.Flags))
 	if slices.Contains(args, "--insecure") {
 		args = append(args, "--anonymous", "admin")
+	}
+	if n.c.opts.Redis {
+		args = append(args, "--redis", p.redis)
 	}
 	if n.c.opts.Heartbeat > 0 {
 		args = append(args, "--heartbeat", n.c.opts.Heartbeat.String())

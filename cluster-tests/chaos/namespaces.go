@@ -116,6 +116,7 @@ func (n *namespaces) environment(node int) environment {
 	return environment{
 		commandPrefix: []string{"ip", "netns", "exec", n.name(node)}, flags: []string{"--insecure", "--join-secret-file", n.secret},
 		grpc: at(7400), http: at(7480), peer: at(7401), gossip: at(7402), grpcAdvertised: at(7400), gossipAdvertised: at(7402),
+		redis: at(6379), redisAdvertised: at(6379),
 	}
 }
 

@@ -35,6 +35,7 @@ type environment struct {
 	flags                            []string // additional flags of the node
 	grpc, http, peer, gossip         string   // addresses on which the node listens
 	grpcAdvertised, gossipAdvertised string   // advertised addresses; HTTP has no separate one
+	redis, redisAdvertised           string   // where the node listens for Redis clients, and where they connect
 }
 
 // newNetwork returns the most realistic network that this machine allows: a namespace for each node, or else loopback with

@@ -60,6 +60,9 @@ func newProxies(nodes int, pid func(node int) int) (_ *proxies, err error) {
 			return nil, err
 		}
 
+		if at.redis, at.redisAdvertised, err = p.serve(i, false); err != nil {
+			return nil, err
+		}
 		if at.peer, _, err = p.serve(i, true); err != nil {
 			return nil, err
 		}
@@ -83,13 +86,14 @@ func newLoopback(nodes int) (*proxies, error) {
 	p, err := newProxies(0, nil)
 	for i := 0; i < nodes && err == nil; i++ {
 		var at environment
-		for _, addr := range []*string{&at.grpc, &at.http, &at.peer, &at.gossip} {
+		for _, addr := range []*string{&at.grpc, &at.http, &at.peer, &at.gossip, &at.redis} {
 			if *addr, err = p.reserve(proxyHost); err != nil {
 				return nil, errors.Join(err, p.close())
 			}
 		}
 
 		at.grpcAdvertised = at.grpc
+		at.redisAdvertised = at.redis
 		at.gossipAdvertised = at.gossip
 		p.environments = append(p.environments, at)
 	}

@@ -197,6 +197,8 @@ const (
 	lan = "lan"
 	// boltdb kills nodes that keep their Raft logs in BoltDB.
 	boltdb = "boltdb"
+	// redisKind kills, freezes, partitions and splits while clients use the Redis protocol.
+	redisKind = "redis"
 )
 
 // allKinds returns the kinds of histories: one for each fault that splits no shard, followed by those that combine several faults.
@@ -207,7 +209,7 @@ func allKinds() []string {
 			kinds = append(kinds, n.name)
 		}
 	}
-	return append(kinds, lan, boltdb, splitting, splittingBehind, mixed)
+	return append(kinds, lan, boltdb, redisKind, splitting, splittingBehind, mixed)
 }
 
 // goals are the longest acceptable pauses in writes, by fault and heartbeat. They apply to the 99th percentile.

@@ -36,6 +36,7 @@ type Plan struct {
 	Bug           inject.Bug    // injected into the nodes for the checks to detect
 	ShortLogs     bool          // truncate logs, so lagging replicas need snapshots; such logs cannot be replayed
 	Types         []models.Type // data types that clients use; nil lets the seed choose
+	Redis         bool          // opens the nodes' Redis ports, which all.WithRedis needs
 	Release       Release       // the binary that the nodes run initially
 	// TailSteps is the mean number of steps that each client takes after the last fault. It counts steps rather than time,
 	// so that a slow machine still produces enough operations to check.
@@ -153,6 +154,7 @@ func (r *run) begin() (err error) {
 		RaftLog:         r.plan.RaftLog,
 		Bug:             r.plan.Bug,
 		Release:         r.plan.Release,
+		Redis:           r.plan.Redis,
 	}
 
 	if slices.ContainsFunc(r.nemeses, func(n nemesis) bool { return n.needsSingleNodeStart }) {

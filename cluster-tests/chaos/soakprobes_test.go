@@ -18,6 +18,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/kv"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/metrics"
@@ -32,7 +33,7 @@ const (
 	// probeAge is the time between a write and its check. It is long enough that many items are written before a fault
 	// and checked after it.
 	probeAge = 30 * time.Second
-	// retention is how long counters and completed tasks are kept.
+	// retention is how long counters, key-value entries and completed tasks are kept.
 	retention = 2 * time.Minute
 	// soakUsers bounds the number of users that own sessions, because each user's history outlives the sessions.
 	soakUsers = 200
@@ -133,6 +134,7 @@ func probes(c *client.Client) []probe {
 		{"rate limits", shortInterval, w.limit}, {"sessions", shortInterval, w.session}, {"links", longInterval, w.link}, {"flags", longInterval, w.flag},
 		{"queues", shortInterval, w.task}, {"counters", shortInterval, w.counter}, {"notifications", longInterval, w.notification}, {"files", longInterval, w.file},
 		{"activity", longInterval, w.event}, {"metrics", longInterval, w.sample}, {"autocomplete", longInterval, w.phrase},
+		{"key-value entries", shortInterval, w.entry},
 	}
 }
 
@@ -198,6 +200,13 @@ func (w writer) counter(ctx context.Context, id string) (verify, error) {
 		counter, err := w.Counters().Get(ctx, id)
 		return checkFound(err == nil && counter.Value == 1, err)
 	}, errorOf(w.Counters().Add(ctx, id, 1, &counters.AddOptions{TTL: retention}))
+}
+
+func (w writer) entry(ctx context.Context, id string) (verify, error) {
+	return func(ctx context.Context) error {
+		entry, err := w.KV().Get(ctx, id)
+		return checkFound(err == nil && string(entry.Value) == id, err)
+	}, errorOf(w.KV().Set(ctx, id, []byte(id), &kv.SetOptions{TTL: retention}))
 }
 
 func (w writer) notification(ctx context.Context, id string) (verify, error) {

@@ -56,6 +56,7 @@ func newWorkload(c *Cluster, types []models.Type, oldRules bool) (*workload, err
 
 	first := w.process("first", w.clients[0], nil)
 	first.Serve = servers.Serve
+	first.DialRedis = c.dialRedis
 
 	for _, t := range types {
 		if err := w.loads.Start(ctx, first, t, t.Chaos); err != nil {

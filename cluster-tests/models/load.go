@@ -5,6 +5,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"net"
 	"net/http"
 	"sync"
 	"time"
@@ -107,6 +108,9 @@ type Process struct {
 	// Serve starts an HTTP server that the nodes can reach and that runs until the history ends. It is set only during
 	// Prepare.
 	Serve func(http.Handler) (url string, _ error)
+	// DialRedis connects to the Redis port of a node, whose number is taken modulo the number of nodes. It is set only during
+	// Prepare, and may be called until the history ends.
+	DialRedis func(ctx context.Context, node int) (net.Conn, error)
 
 	children []*Process // child processes that Concurrently reuses across calls
 }

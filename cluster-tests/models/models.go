@@ -151,6 +151,7 @@ type ExecContext struct {
 	OldRules bool
 	Level    int // the feature level at which the log entry was written
 	expire   func(key string, at fsm.Time)
+	cancel   func(key string, at fsm.Time)
 }
 
 // ID returns an identifier for the command that is unique within the shard.
@@ -158,6 +159,9 @@ func (m *ExecContext) ID() uint64 { return m.Index*fsm.MaxOps + uint64(m.Op) }
 
 // ScheduleSweep schedules a call of Sweeper.Sweep for key, at or after at.
 func (m *ExecContext) ScheduleSweep(key string, at fsm.Time) { m.expire(key, at) }
+
+// CancelSweep undoes ScheduleSweep(key, at). It does nothing if no such sweep is pending.
+func (m *ExecContext) CancelSweep(key string, at fsm.Time) { m.cancel(key, at) }
 
 // Execution is a command that was executed, with the result that the model computed.
 type Execution struct {

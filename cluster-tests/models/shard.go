@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"container/heap"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/holdfastdb/holdfast/cluster-tests/history"
@@ -273,6 +274,7 @@ func (s *Shard) execContext(typeID uint8, op int, client [16]byte) *ExecContext 
 	return &ExecContext{
 		Index: s.Index, Op: op, Now: s.Now, Client: client, CommittedBy: s.CommittedBy, OldRules: s.OldRules, Level: s.level,
 		expire: func(key string, at fsm.Time) { s.scheduleSweep(typeID, key, at) },
+		cancel: func(key string, at fsm.Time) { s.cancelSweep(dueRow{at, typeID, key}) },
 	}
 }
 
@@ -290,6 +292,13 @@ func (s *Shard) scheduleSweep(typeID uint8, key string, at fsm.Time) {
 	if !s.scheduled[row] {
 		s.scheduled[row] = true
 		heap.Push(&s.sweepQueue, row)
+	}
+}
+
+func (s *Shard) cancelSweep(row dueRow) {
+	if s.scheduled[row] {
+		delete(s.scheduled, row)
+		heap.Remove(&s.sweepQueue, slices.Index(s.sweepQueue, row))
 	}
 }
 

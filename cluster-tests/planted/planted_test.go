@@ -20,6 +20,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/all"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/activity"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/kv"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/metrics"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/notifications"
@@ -77,6 +78,9 @@ var (
 	powerCuts = scenario{"powerCuts", []string{"power cut at an entry", "power cut at a vote"}, 4096, []uint64{1, 2}, 0}
 	// splits: shards split, and clients retry frames from before the split.
 	splits = scenario{"splits", []string{"split while responses are lost"}, 4096, []uint64{1, 2}, time.Minute}
+	// redisRetries and redisStaleLeader: the same faults as retries and staleLeader, while clients use the Redis port.
+	redisRetries     = scenario{"redisRetries", []string{"connections reset on a slow network", "kill", "responses lost"}, 4096, []uint64{1, 2, 3}, time.Minute}
+	redisStaleLeader = scenario{"redisStaleLeader", staleLeader.faults, 4096, []uint64{1, 2, 3}, time.Minute}
 	// allFaults: every kind of fault, as in a regular simulation run.
 	allFaults = scenario{"allFaults", nil, 64, []uint64{1, 2, 3}, 0}
 )
@@ -156,6 +160,8 @@ var bugs = []struct {
 	{inject.SplitLosesDedup, "splits: the child has no windows", splits, []string{check.KindSum, check.KindResult}},
 	{inject.AcceptMoved, "splits: the parent accepts moved slots", splits, []string{check.KindSum, check.KindResult}},
 	{inject.KeepMoved, "splits: the parent keeps moved rows", splits, []string{check.KindRows}},
+	{inject.SkipDedup, "redis: a node's retry is executed again", redisRetries, []string{check.KindLinearizability}},
+	{inject.ReadUnconfirmed, "redis: a deposed leader serves GET", redisStaleLeader, []string{check.KindLinearizability}},
 }
 
 // seedsToRun returns the scenario's seeds, or the one in PLANTED_SEED.
@@ -210,6 +216,11 @@ func (sc scenario) options(seed uint64) sim.Options {
 	case withSuggest.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), suggest.Type()}
 		opts.ThinkTime = 500 * time.Millisecond
+		opts.Duration = time.Minute
+	case redisRetries.name, redisStaleLeader.name:
+		// Rate limits have no workload here, so that only the Redis workload can cause a violation of linearizability.
+		opts.Types = []models.Type{{ID: limits.Type().ID, Model: limits.Type().Model}, kv.Type(), kv.Redis()}
+		opts.Redis = true
 		opts.Duration = time.Minute
 	case withQueues.name, lostResponses.name:
 		opts.Types = []models.Type{limits.Type(), limits.Policies(), queues.InBatches(20)}

@@ -55,6 +55,8 @@ type Options struct {
 	Encrypted bool
 	// SQS opens the SQS port on every node.
 	SQS bool
+	// Redis opens the Redis port on every node, which all.WithRedis needs.
+	Redis bool
 	// Churn replaces the usual faults with continuous membership changes.
 	Churn bool
 	// NoPolling stops the simulation from polling the nodes' catalogs and state hashes. The polling would distort cost measurements.

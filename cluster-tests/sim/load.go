@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net"
+	"strconv"
 	"sync"
 	"time"
 
@@ -19,6 +20,9 @@ var clientIPs = []string{"10.0.1.1", "10.0.1.2", balancedClientIP, "10.0.1.4"}
 
 // balancedClientIP is the host whose SDK connects only to a load balancer, so that most of its operations are relayed.
 const balancedClientIP = "10.0.1.3"
+
+// redisClientIP is the host of the clients that use the Redis protocol.
+const redisClientIP = "10.0.1.30"
 
 // sinkIP is the address of the workloads' own HTTP servers, which receive outgoing requests from the nodes.
 const sinkIP = "10.0.1.20"
@@ -51,6 +55,12 @@ func startLoad(ctx context.Context, c *Cluster) (*load, error) {
 	first := l.process("w0", l.clients[0], c.random())
 	l.servers.Listen = func() (net.Listener, error) { return c.net.Host(sinkIP).Listen(httpPort) }
 	first.Serve = l.servers.Serve
+
+	redisClients := c.net.Host(redisClientIP)
+	first.DialRedis = func(ctx context.Context, node int) (net.Conn, error) {
+		servers := c.list()
+		return redisClients.Dial(ctx, net.JoinHostPort(servers[node%len(servers)].ip, strconv.Itoa(redisPort)))
+	}
 
 	for _, t := range c.opts.Types {
 		if err := l.workloads.Start(ctx, first, t, t.Sim); err != nil {

@@ -22,6 +22,7 @@ import (
 	"github.com/holdfastdb/holdfast/node/process"
 	"github.com/holdfastdb/holdfast/node/shard"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/types/kv/redis"
 	"github.com/holdfastdb/holdfast/rpc/types/queues/sqs"
 	"github.com/holdfastdb/holdfast/storage/crypt"
 	"github.com/holdfastdb/holdfast/storage/storagetest"
@@ -34,6 +35,7 @@ const (
 	peerPort   = 7402
 	gossipPort = 7403
 	sqsPort    = 9324
+	redisPort  = 6379
 )
 
 // replicas is the replication factor. A cluster with fewer servers has fewer replicas per shard.
@@ -143,6 +145,9 @@ func (p *processRun) run(ctx context.Context) {
 	cfg.Node.Memory = s.c.opts.Memory
 	if s.c.opts.SQS {
 		cfg.Listeners = (&sqs.Flags{Addr: p.host.Addr(sqsPort)}).Listeners()
+	}
+	if s.c.opts.Redis {
+		cfg.Listeners = append(cfg.Listeners, (&redis.Flags{Addr: p.host.Addr(redisPort)}).Listeners()...)
 	}
 	if s.c.opts.Encrypted {
 		cfg.Node.Encryption = datadir.Encryption{Ring: rotatingRing, Reload: 5 * time.Second}

@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/counters"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/files"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/flags"
+	"github.com/holdfastdb/holdfast/cluster-tests/models/types/kv"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/limits"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/links"
 	"github.com/holdfastdb/holdfast/cluster-tests/models/types/metrics"
@@ -24,6 +25,7 @@ func replayedTypes() []models.Type {
 	return []models.Type{
 		links.Type(),
 		counters.Type(),
+		kv.Type(),
 	}
 }
 
@@ -37,6 +39,11 @@ func Types() []models.Type {
 // and autocomplete, because no model replays their commands.
 func WithoutFlags() []models.Type {
 	return append([]models.Type{limits.Type(), limits.Policies(), sessions.Type()}, replayedTypes()...)
+}
+
+// WithRedis returns the data types for tests of the Redis protocol. The nodes must have their Redis ports open.
+func WithRedis() []models.Type {
+	return []models.Type{limits.Type(), limits.Policies(), kv.Type(), kv.Redis()}
 }
 
 // SmallBurst is a size argument for InBursts that is small enough that rate limit checks do not crowd out the other data types.

@@ -31,7 +31,7 @@ func TestOptionalInterfacesAreImplementedCompletely(t *testing.T) {
 		}
 	}
 
-	for _, dataType := range Types() {
+	for _, dataType := range append(Types(), WithRedis()...) {
 		if dataType.Model != nil {
 			check(dataType.Name, dataType.Model())
 		}
