@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"strconv"
 	"strings"
 	"text/tabwriter"
@@ -104,14 +105,23 @@ func (c *CLI) printJSON(b []byte) error {
 		return enc.Close()
 	}
 
-	enc := json.NewEncoder(c.Stdout)
+	var text strings.Builder
+	enc := json.NewEncoder(&text)
 	enc.SetIndent("", "  ")
 	enc.SetEscapeHTML(false)
 	if err := enc.Encode(v); err != nil {
+		return fmt.Errorf("encode the response: %w", err)
+	}
+
+	escaped := unescapedControl.ReplaceAllStringFunc(text.String(), func(char string) string { return fmt.Sprintf(`\u%04x`, []rune(char)[0]) })
+	if _, err := fmt.Fprint(c.Stdout, escaped); err != nil {
 		return fmt.Errorf("write the output: %w", err)
 	}
 	return nil
 }
+
+// unescapedControl matches the control characters that package json does not escape, although a terminal may interpret them.
+var unescapedControl = regexp.MustCompile(`[\x7f-\x9f]`)
 
 // convertJSONNumbers replaces every json.Number in v by an int64 or float64. YAML would print a json.Number as a string.
 func convertJSONNumbers(v any) any {
