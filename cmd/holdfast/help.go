@@ -48,6 +48,7 @@ func completionSources() []cli.NameCompletion {
 		{Parent: "queue schedule", Placeholder: "NAME", Method: "holdfast.queues.v1.Schedules/ListSchedules", Field: "name"},
 		{Parent: "queue workflow", Placeholder: "ID", Method: "holdfast.queues.v1.Workflows/ListWorkflows", Field: "workflow_id"},
 		{Parent: "counter", Placeholder: "KEY", Method: "holdfast.counters.v1.Counters/List", Field: "key"},
+		{Parent: "kv", Placeholder: "KEY", Method: "holdfast.kv.v1.KV/List", Field: "key"},
 		{Parent: "notify", Placeholder: "TEMPLATE", Method: "holdfast.notifications.v1.Notifications/ListTemplates", Field: "template_id"},
 		{Parent: "notify provider", Placeholder: "NAME", Method: "holdfast.notifications.v1.Notifications/ListProviders", Field: "name"},
 		{Parent: "file", Placeholder: "SPACE", Method: "holdfast.files.v1.Files/ListSpaces", Field: "space"},

@@ -51,6 +51,7 @@ var releaseCommands = []struct{ writes, reads []string }{
 		[]string{"queue tasks $name", "queue task $task_id", "queue timeline $task_id"},
 	},
 	{[]string{"counter add $name --delta 7"}, []string{"counter get $name"}},
+	{[]string{"kv set $name text", "kv set @1/$name~FF 7 --ttl 24h", "kv quota 1GiB"}, []string{"kv get $name", "kv get @1/$name~FF"}},
 	{
 		[]string{"notify template put $name --channel in_app --body Hello", "notify send $name --user $name --at 24h"},
 		[]string{"notify template get $name", "notify status $job_id"},

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/counters"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/files"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/flags"
+	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/kv"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/limits"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/links"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli/types/metrics"
@@ -47,6 +48,7 @@ Start here:
 			flags.New,
 			queues.New,
 			counters.New,
+			kv.New,
 			notifications.New,
 			files.New,
 			activity.New,
