@@ -9,6 +9,7 @@ import (
 	"github.com/holdfastdb/holdfast/console/types/counters"
 	"github.com/holdfastdb/holdfast/console/types/files"
 	"github.com/holdfastdb/holdfast/console/types/flags"
+	"github.com/holdfastdb/holdfast/console/types/kv"
 	"github.com/holdfastdb/holdfast/console/types/limits"
 	"github.com/holdfastdb/holdfast/console/types/links"
 	"github.com/holdfastdb/holdfast/console/types/metrics"
@@ -30,6 +31,7 @@ func Sections() []page.Section {
 		queues.Section(),
 		links.Section(),
 		counters.Section(),
+		kv.Section(),
 		notifications.Section(),
 		files.Section(),
 		activity.Section(),

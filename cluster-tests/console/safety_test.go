@@ -77,7 +77,7 @@ func (s *site) otherSites(t *testing.T) {
 }
 
 // readOnlyActions are the actions that change nothing, and that readers may use.
-var readOnlyActions = []string{"limit-try", "limit-replay"}
+var readOnlyActions = []string{"limit-try", "limit-replay", "kv-show"}
 
 // formInput holds what a user would type into each action's form.
 var formInput = map[string]string{
@@ -98,6 +98,8 @@ var formInput = map[string]string{
 	"counter-change":        "key=mine",
 	"counter-expire":        "key=stock/lamp",
 	"counter-delete-prefix": "prefix=stock/",
+	"kv-set":                "key=mine",
+	"kv-quota":              "quota=1GiB",
 	"domain-update":         "code_length=9",
 }
 

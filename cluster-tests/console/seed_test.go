@@ -29,6 +29,7 @@ func (c *cluster) seed(t *testing.T) {
 	c.seedQueues(t)
 	c.seedLinks(t)
 	c.seedCounters(t)
+	c.seedKV(t)
 	c.seedNotifications(t)
 	c.seedFiles(t)
 	c.seedActivity(t)
@@ -121,6 +122,12 @@ func (c *cluster) seedCounters(t *testing.T) {
 	c.call(t, "PUT counters/stock/lamp", `{"value": "9007199254740993"}`)
 	c.call(t, "POST counters/"+longName+"/add", `{"ttl": 86400}`)
 	c.call(t, "POST counters/"+url.PathEscape(xssPayload)+"/add", `{"delta": -1}`)
+}
+
+func (c *cluster) seedKV(t *testing.T) {
+	c.call(t, "PUT kv/"+longName, `{"value": "1", "ttl": 86400}`)
+	c.call(t, "PUT kv/"+url.PathEscape(xssPayload), `{"value": %s}`, xssPayload)
+	c.call(t, "PUT kv/@1/logo~FF", `{"binary_value": "AP8="}`)
 }
 
 func (c *cluster) seedNotifications(t *testing.T) {
