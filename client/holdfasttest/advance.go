@@ -17,7 +17,8 @@ import (
 // Advance first lets the cluster finish the work that is already due, and returns once the work that is due at the new time is done too.
 // Advance(0) therefore only waits, for example until a notification has been sent. The next call sees these effects:
 //
-//   - Sessions, counters, links, files, tickets, API keys and rate-limit reservations have expired. Rate limits have refilled.
+//   - Sessions, counters, key-value entries, links, files, tickets, API keys and rate-limit reservations have expired. Rate limits
+//     have refilled.
 //   - Delayed tasks and retries are ready, and leases have timed out. Waiting workers and long polls are woken at once, but Advance does not
 //     wait for their handlers. Unlike in production, an election or a stalled node does not extend leases.
 //   - Schedules have enqueued their tasks. The time in between counts as an outage: of the occurrences that are more than a minute old, a

@@ -81,6 +81,19 @@ var effects = map[string]func(a api){
 		a.call("POST /counters/visits/add", `{}`).want("value", "1")
 	},
 
+	"a key-value entry expires": func(a api) {
+		a.call("PUT /kv/lock", `{"value": "ann", "if_absent": true, "ttl": 3600}`).want("applied", "true")
+		a.Advance(30 * time.Minute)
+		a.call("PUT /kv/lock", `{"value": "bob", "if_absent": true}`).want("applied", "false")
+
+		a.Advance(30 * time.Minute)
+		a.call("PUT /kv/lock", `{"value": "bob", "if_absent": true, "expires_at": %q}`, a.in(time.Hour)).want("applied", "true")
+		a.call("GET /kv/lock", "").want("value", "bob")
+
+		a.Advance(time.Hour)
+		a.try("GET /api/v1/kv/lock", "").wantStatus(http.StatusNotFound)
+	},
+
 	"a cached link expires": func(a api) {
 		a.call("POST /links", `{"long_url": "https://example.com", "alias": "sale", "expires_at": %q}`, a.in(time.Hour))
 		for range 3 {

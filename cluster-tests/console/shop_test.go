@@ -71,6 +71,7 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 
 	for line, want := range map[string]string{
 		"link list":                          `q=Desk\+Lamp`,
+		"kv get last-search:ann":             `esspreso`,
 		"limit status --ip 127.0.0.1":        `shop .*300 per 1m`,
 		"activity person webshop ann":        `Order Completed`,
 		"metric query shop_requests_total>9": `instance=`,

@@ -68,7 +68,7 @@ func TestFirstExampleOfEachPageWorksAsPrinted(t *testing.T) {
 	testenv.RequireBinary(t, "jq")
 
 	pages := map[string]string{"README.md": "## Use"}
-	for name := range strings.FieldsSeq("rate-limits sessions links flags queues counters notifications files activity metrics autocomplete") {
+	for name := range strings.FieldsSeq("rate-limits sessions links flags queues counters kv notifications files activity metrics autocomplete") {
 		pages["docs/types/"+name+".md"] = "# "
 	}
 
@@ -122,6 +122,7 @@ func TestDemoSeedsEveryDataTypeAndShellCompletionListsNames(t *testing.T) {
 		"link list":                         "desk-lamp",
 		"queue dead orders":                 "declined",
 		"notify inbox ann":                  "Welcome",
+		"kv get cart:ann":                   "quantity",
 		"activity trend shop":               "█",
 		"metric query shop_orders_total":    "region",
 		"suggest try shop esspreso":         "Espresso",
@@ -136,6 +137,7 @@ func TestDemoSeedsEveryDataTypeAndShellCompletionListsNames(t *testing.T) {
 		"__complete queue schedule run r":   "restock\n",
 		"__complete queue workflow get o":   "order-1\n",
 		"__complete counter get stock/d":    "stock/desk-lamp\n",
+		"__complete kv get o":               "opening-hours\n",
 		"__complete notify send w":          "welcome\n",
 		"__complete file list p":            "photos\n",
 		"__complete activity funnel s":      "shop\n",

@@ -287,6 +287,14 @@ groups:
       summary: "The stored bytes of a file are missing or damaged."
       runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastfiledamaged
 
+  - alert: HoldfastKVQuotaNearlyFull
+    expr: max by (job) (holdfast_kv_used_bytes / (holdfast_kv_quota_bytes > 0)) > 0.8
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: "Key-value entries use {{ $value | humanizePercentage }} of their quota."
+      runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastkvquotanearlyfull
+
   - alert: HoldfastActivityRefused
     expr: sum by (job, reason) (increase(holdfast_activity_refused_batches_total{reason=~"rate|quota|unavailable"}[5m])) > 0
     for: 10m

@@ -628,3 +628,22 @@ tests:
       exp_annotations:
         summary: a cannot serve queries for suggestions.
         runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastsuggestunavailable
+
+- name: the quota of key-value entries
+  interval: 1m
+  input_series:
+  - {series: 'holdfast_kv_used_bytes{job="holdfast",instance="a"}', values: '90x6'}
+  - {series: 'holdfast_kv_quota_bytes{job="holdfast",instance="a"}', values: '100x6'}
+  - {series: 'holdfast_kv_used_bytes{job="calm",instance="a"}', values: '70x6'}
+  - {series: 'holdfast_kv_quota_bytes{job="calm",instance="a"}', values: '100x6'}
+  - {series: 'holdfast_kv_used_bytes{job="unlimited",instance="a"}', values: '90x6'}
+  - {series: 'holdfast_kv_quota_bytes{job="unlimited",instance="a"}', values: '0x6'}
+  alert_rule_test:
+  - {alertname: HoldfastKVQuotaNearlyFull, eval_time: 4m}
+  - alertname: HoldfastKVQuotaNearlyFull
+    eval_time: 6m
+    exp_alerts:
+    - exp_labels: {severity: warning, job: holdfast}
+      exp_annotations:
+        summary: "Key-value entries use 90% of their quota."
+        runbook_url: https://github.com/holdfastdb/holdfast/blob/main/docs/operations/operations.md#holdfastkvquotanearlyfull

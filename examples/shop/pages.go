@@ -4,16 +4,19 @@ import (
 	"context"
 	"crypto/rand"
 	_ "embed"
+	"errors"
 	"fmt"
 	"html/template"
 	"maps"
 	"net/http"
 	"net/url"
 	"slices"
+	"time"
 
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/kv"
 	"github.com/holdfastdb/holdfast/client/links"
 	"github.com/holdfastdb/holdfast/client/notifications"
 )
@@ -25,6 +28,7 @@ var homeTemplate = template.Must(template.New("home").Parse(homeText))
 
 type homePage struct {
 	User, Query  string
+	LastQuery    string
 	FreeShipping bool
 	Offers       []offer
 	Inbox        []*notifications.InboxItem
@@ -49,6 +53,10 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 	if page.User == "" {
 		return homeTemplate.Execute(w, page)
 	}
+
+	if page.LastQuery, err = s.rememberSearch(ctx, page.User, page.Query); err != nil {
+		return err
+	}
 	if page.Inbox, err = client.Collect(s.holdfast.Notifications().ListInbox(ctx, page.User)); err != nil {
 		return err
 	}
@@ -60,6 +68,24 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 		page.Invoices = append(page.Invoices, invoice)
 	}
 	return homeTemplate.Execute(w, page)
+}
+
+// rememberSearch keeps a user's query for a day. If query is empty, it returns the one that was kept, if any.
+func (s *shop) rememberSearch(ctx context.Context, user, query string) (last string, _ error) {
+	key := "last-search:" + user
+	if query != "" {
+		_, err := s.holdfast.KV().Set(ctx, key, []byte(query), &kv.SetOptions{TTL: 24 * time.Hour})
+		return "", err
+	}
+
+	entry, err := s.holdfast.KV().Get(ctx, key)
+	if errors.Is(err, client.ErrNotFound) {
+		return "", nil
+	}
+	if err != nil {
+		return "", err
+	}
+	return string(entry.Value), nil
 }
 
 // offers returns the products that match query, or all products if query is empty.

@@ -121,6 +121,7 @@ func startLoadedNode(t *testing.T, program string) (*node, *sdk.Client) {
 	cli("policy create --name api --rate 5 --window 60")
 	cli("policy assign api ann")
 	cli("flag create beta --on")
+	cli("kv set greeting hello")
 
 	check := func(_ any, err error) {
 		t.Helper()

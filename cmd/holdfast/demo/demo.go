@@ -45,7 +45,7 @@ func (s *Shop) Fill(ctx context.Context) error {
 		{"rate limits", s.fillLimits}, {"sessions", s.fillSessions}, {"links", s.fillLinks}, {"flags", s.fillFlags},
 		{"queues", s.fillQueues}, {"counters", s.fillCounters}, {"notifications", s.fillNotifications}, {"files", s.fillFiles},
 		{"activity", s.fillActivity}, {"metrics", s.fillMetrics}, {"autocomplete", s.fillSuggestions}, {"access", s.fillAccess},
-		{"approvals", s.fillApprovals}, {"the cluster's events", s.splitShard},
+		{"approvals", s.fillApprovals}, {"the cluster's events", s.splitShard}, {"key-value entries", s.fillCarts},
 	} {
 		if int64(i) < filled.Value || ctx.Err() != nil {
 			continue

@@ -93,6 +93,13 @@ func (s *Shop) fillCounters(ctx context.Context) (err error) {
 	return err
 }
 
+func (s *Shop) fillCarts(ctx context.Context) (err error) {
+	for _, user := range customers() {
+		err = cmp.Or(err, s.saveCart(ctx, user, pickPopular(products())))
+	}
+	return cmp.Or(err, errorOf(s.Client.KV().Set(ctx, "opening-hours", []byte("Monday to Saturday, 9 to 18"), nil)))
+}
+
 func (s *Shop) fillNotifications(ctx context.Context) error {
 	n := s.Client.Notifications()
 	put := func(id, category, title, body string) error {

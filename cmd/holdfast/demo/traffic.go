@@ -16,6 +16,7 @@ import (
 	"github.com/holdfastdb/holdfast/client/counters"
 	"github.com/holdfastdb/holdfast/client/files"
 	"github.com/holdfastdb/holdfast/client/flags"
+	"github.com/holdfastdb/holdfast/client/kv"
 	"github.com/holdfastdb/holdfast/client/limits"
 	"github.com/holdfastdb/holdfast/client/notifications"
 	"github.com/holdfastdb/holdfast/client/queues"
@@ -77,10 +78,20 @@ func (s *Shop) visit(ctx context.Context, n int) error {
 	if n%visitsPerSample == 0 {
 		err = errors.Join(err, errorOf(s.Client.Metrics().Database("").Push(ctx, metricSamples(time.Now()), nil)))
 	}
-	if depth == len(funnel()) {
+
+	switch {
+	case depth == len(funnel()):
 		err = errors.Join(err, s.buy(ctx, user, p))
+	case depth > 1: // the visitor has added the product, but leaves without ordering it
+		err = errors.Join(err, s.saveCart(ctx, user, p))
 	}
 	return err
+}
+
+// saveCart keeps a visitor's shopping cart for an hour.
+func (s *Shop) saveCart(ctx context.Context, user string, p product) error {
+	cart := fmt.Appendf(nil, `{"product":%q,"quantity":1}`, p.slug())
+	return errorOf(s.Client.KV().Set(ctx, "cart:"+user, cart, &kv.SetOptions{TTL: time.Hour}))
 }
 
 // clickLink clicks on the short link of a product.

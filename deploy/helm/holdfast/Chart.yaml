@@ -1,6 +1,6 @@
 apiVersion: v2
 name: holdfast
-description: A Holdfast cluster for rate limits, sessions, counters, flags, queues, links, notifications, files, events, metrics and autocomplete
+description: A Holdfast cluster for rate limits, sessions, counters, key-value entries, flags, queues, links, notifications, files, events, metrics and autocomplete
 home: https://github.com/holdfastdb/holdfast
 # make release replaces both versions.
 version: 0.0.0
