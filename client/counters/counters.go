@@ -37,17 +37,17 @@ type Counter struct {
 // Change is the result of Add, Set or Expire: the state of the counter after the call, and whether the call was applied.
 type Change struct {
 	Counter
-	// Applied is false if a condition was not met, or if Expire found no counter. The counter is then unchanged.
+	// Applied is false if a condition was not met, or if Expire found no counter. The value is then unchanged.
 	Applied bool
 }
 
 // AddOptions are the optional arguments of [Service.Add].
 type AddOptions struct {
-	// Min and Max are inclusive bounds for the sum. If it is outside them, the counter is unchanged and Change.Applied is false.
+	// Min and Max are inclusive bounds for the sum. If it is outside them, the value is unchanged and Change.Applied is false.
 	// A counter that is already out of bounds may always take a step towards them.
 	Min, Max *int64
-	// TTL is the time until the counter expires. It applies only if the counter has no expiry yet. By default,
-	// the counter does not expire.
+	// TTL is the time until the counter expires. It applies only if the counter has no expiry yet, and then even if the sum is
+	// out of bounds. By default, the counter does not expire.
 	TTL time.Duration
 	// ExpiresAt is an alternative to TTL. With a time in the past, the counter expires at once.
 	ExpiresAt time.Time

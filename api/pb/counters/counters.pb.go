@@ -89,7 +89,7 @@ func (x *Counter) GetExpiresAt() *timestamppb.Timestamp {
 type Change struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Value int64                  `protobuf:"varint,1,opt,name=value,proto3" json:"value,omitempty"`
-	// False if a condition in the request was not met, in which case the counter is unchanged.
+	// False if a condition in the request was not met, in which case the value is unchanged.
 	Applied bool `protobuf:"varint,2,opt,name=applied,proto3" json:"applied,omitempty"`
 	// Absent if the counter does not expire.
 	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
@@ -153,7 +153,8 @@ type AddRequest struct {
 	Key   string                 `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
 	// The amount, which may be negative. The default is 1.
 	Delta *int64 `protobuf:"varint,2,opt,name=delta,proto3,oneof" json:"delta,omitempty"`
-	// TTL in seconds, applied only if the counter has no expiry yet. By default, the counter does not expire.
+	// TTL in seconds, applied only if the counter has no expiry yet, and then even if the sum is out of bounds. By default, the
+	// counter does not expire.
 	Ttl float64 `protobuf:"fixed64,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The amount is only added if the sum is at least min and at most max, or is a step towards these bounds.
 	Min *int64 `protobuf:"varint,4,opt,name=min,proto3,oneof" json:"min,omitempty"`

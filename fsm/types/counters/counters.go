@@ -59,7 +59,7 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 	tooLow := delta < 0 && sum > old.GetValue()
 	switch {
 	case tooHigh && req.Max != nil, tooLow && req.Min != nil: // the sum overflows int64, so it also violates the bound
-		return changeOf(old, false), nil
+		return reject(tx, req, old), nil
 	case tooHigh, tooLow:
 		return nil, fsm.Errorf(fsm.Conflict, "cannot add %d to %d: the sum does not fit into 64 bits", delta, old.GetValue())
 	}
@@ -69,7 +69,7 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 	belowMin := req.Min != nil && sum < *req.Min && (delta <= 0 || !mayReturn)
 	aboveMax := req.Max != nil && sum > *req.Max && (delta >= 0 || !mayReturn)
 	if belowMin || aboveMax {
-		return changeOf(old, false), nil
+		return reject(tx, req, old), nil
 	}
 
 	next := &pb.StoredCounter{Value: sum, ExpiresAtMs: old.GetExpiresAtMs()}
@@ -77,6 +77,19 @@ func add(tx *fsm.Tx, req *pb.AddRequest) (*pb.Change, error) {
 		next.ExpiresAtMs = expiry(tx, req.Ttl, req.ExpiresAt)
 	}
 	return store(tx, req.Key, next), nil
+}
+
+// reject returns the result of an add whose sum is out of bounds. An existing counter without an expiry still gets the request's expiry,
+// or a counter at its bound would reject every add forever.
+func reject(tx *fsm.Tx, req *pb.AddRequest, old *pb.StoredCounter) *pb.Change {
+	end := expiry(tx, req.Ttl, req.ExpiresAt)
+	if old == nil || old.ExpiresAtMs != 0 || end == 0 || tx.Level() < ExpiryLevel {
+		return changeOf(old, false)
+	}
+
+	change := store(tx, req.Key, &pb.StoredCounter{Value: old.Value, ExpiresAtMs: end})
+	change.Applied = false
+	return change
 }
 
 func set(tx *fsm.Tx, req *pb.SetRequest) (*pb.Change, error) {

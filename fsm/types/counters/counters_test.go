@@ -59,6 +59,25 @@ func TestSweepDeletesExpiredCounterAndIndexEntry(t *testing.T) {
 	}
 }
 
+func TestRejectedAddGivesAnExpiryToACounterThatHasNone(t *testing.T) {
+	for level, heals := range map[int]bool{ExpiryLevel - 1: false, ExpiryLevel: true} {
+		s := messagetest.New(t, Type())
+		s.Level = level
+		if _, err := messagetest.Do[pb.Change](s, pb.OpSet, &pb.SetRequest{Key: "a", Value: new(int64(5))}); err != nil {
+			t.Fatal(err)
+		}
+
+		// The second rejection must not extend the window.
+		for i, want := range []bool{false, false, heals} {
+			got, err := messagetest.Do[pb.Change](s, pb.OpAdd, &pb.AddRequest{Key: "a", Max: new(int64(5)), Ttl: 2})
+			if err != nil || got.Applied != want {
+				t.Errorf("level %d: the add after %d s = %v, %v, want applied %t", level, i, got, err, want)
+			}
+			s.Now += 1000
+		}
+	}
+}
+
 func TestEntriesOfOlderLevelsKeepTheirEffect(t *testing.T) {
 	for level, isCurrent := range map[int]bool{ExpiryLevel - 1: false, ExpiryLevel: true} {
 		s := messagetest.New(t, Type())

@@ -98,6 +98,10 @@ func (m *model) add(at *models.ExecContext, req *pb.AddRequest) (*pb.Change, err
 
 	switch {
 	case tooLow, tooHigh:
+		if isCurrent && exists && c.expires == 0 {
+			c = newCounter(at, c.value, req.Ttl, req.ExpiresAt)
+			m.store(at, req.Key, c)
+		}
 		return c.change(false), nil
 	case !sum.IsInt64():
 		return nil, fsm.Errorf(fsm.Conflict, "overflow")
