@@ -163,6 +163,9 @@ func setExpiry(c *check.Fields, a *pb.Action, ttl float64, at *timestamppb.Times
 	case at != nil:
 		a.Expiry = pb.Action_AT
 		a.ExpiryMs = c.Time("expires_at", at)
+		if at.Seconds <= 0 { // the zero value of a client's time type must not delete the entry
+			c.Failf("expires_at must be after the start of 1970")
+		}
 	}
 }
 

@@ -68,6 +68,8 @@ func TestContradictoryRequestsAreRejected(t *testing.T) {
 			{"PUT", "a", `{"value": "", "if_absent": true, "if_value": ""}`},
 			{"PUT", "a", `{"value": "", "ttl": 1, "keep_ttl": true}`},
 			{"PUT", "a", `{"value": "", "ttl": -1}`},
+			{"PUT", "a", `{"value": "", "expires_at": "0001-01-01T00:00:00Z"}`},
+			{"POST", "a/expire", `{"expires_at": "1970-01-01T00:00:00Z"}`},
 			{"PUT", "@0/a", `{"value": ""}`},
 			{"POST", "a/expire", `{}`},
 			{"POST", "a/expire", `{"ttl": 1, "persist": true}`},
