@@ -46,7 +46,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Example: "  holdfast kv expire greeting --ttl 15m\n  holdfast kv expire greeting --persist",
 			Method:  service + "Expire", Args: keyArg, Columns: []string{"applied", "expires_at"},
 			Rejected: func(resp proto.Message) bool { return !resp.(*pb.WriteResponse).Applied },
-			Flags:    cli.Help{"ttl in seconds": "when the entry expires, such as 15m", "persist": "remove the expiry"},
+			Flags:    cli.Help{"ttl in seconds": "when the entry expires, such as 15m", expiresAt: expiresAtHelp, "persist": "remove the expiry"},
 		},
 		cli.RPCCommand{
 			Use: "usage", Short: "Show the size of all entries, and their quota", Example: "  holdfast kv usage",
@@ -67,7 +67,11 @@ the prefix @0/. Write ~, control characters and bytes that are not UTF-8 as ~ an
 	return cmd
 }
 
-const ifBinaryValueHelp = "like --if-value, but takes any bytes, or @FILE"
+const (
+	ifBinaryValueHelp = "like --if-value, but takes any bytes, or @FILE"
+	expiresAt         = "expires_at as expires-at"
+	expiresAtHelp     = "instead of --ttl: a time, such as 2030-01-31T00:00:00Z"
+)
 
 func listTable(resp *pb.ListResponse) *cli.Table {
 	t := &cli.Table{Header: []string{"key", "size", "expires at"}}
@@ -142,7 +146,7 @@ func newSet(c *cli.CLI) *cobra.Command {
 	path := cmd.Flags().String("file", "", "read the value from this file instead, or from standard input if it is -")
 	cli.AddFlags(cmd, req, cli.Help{
 		"ttl in seconds": "when the entry expires, such as 24h (default never)", "keep_ttl": "keep the expiry of the entry that is replaced",
-		"if_absent": "set only if there is no entry", "if_present": "set only if there is an entry",
+		"if_absent": "set only if there is no entry", "if_present": "set only if there is an entry", expiresAt: expiresAtHelp,
 		"if_value": "set only if the entry has this value", "if_binary_value": ifBinaryValueHelp,
 	})
 

@@ -23,6 +23,8 @@ func TestEntriesAreSetReadListedAndDeleted(t *testing.T) {
 		{"set job:lock bob --if-absent", "false 20", cli.ExitRejected},
 		{"get job:lock", "@ann", cli.ExitOK},
 		{"set job:lock bob --if-value @ann --keep-ttl", "true 20", cli.ExitOK},
+		{"set job:lock bob --expires-at 2100-01-31T00:00:00Z", "true 2100-01-31", cli.ExitOK},
+		{"expire job:lock --expires-at 2101-01-31T00:00:00Z", "true 2101-01-31", cli.ExitOK},
 		{"expire job:lock --persist -o json", `"expires_at": null`, cli.ExitOK},
 		{"expire job:none --ttl 1h", "false", cli.ExitRejected},
 		{"increment job:runs --delta -5", "-5", cli.ExitOK},
