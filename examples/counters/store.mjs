@@ -34,8 +34,12 @@ export class HoldfastStore {
   }
 
   async decrement(key) {
-    // With min, this cannot create a counter after its window has ended.
-    await this.#call("POST", key, "/add", { delta: -1, min: 0 });
+    try {
+      // With min, this cannot create a counter after its window has ended.
+      await this.#call("POST", key, "/add", { delta: -1, min: 0 });
+    } catch {
+      // The request stays counted. express-rate-limit 7 does not catch an error of decrement, so it would end the process.
+    }
   }
 
   async resetKey(key) {

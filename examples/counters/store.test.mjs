@@ -58,6 +58,11 @@ test("skipped requests are taken back", async (t) => {
   await until(async () => (await limiter.getKey(key)).totalHits === 0);
 });
 
+test("a request that cannot be taken back is not an error", async (t) => {
+  const broken = await listen(t, (request, response) => response.destroy());
+  await new HoldfastStore({ urls: [broken], timeoutMs: 1 }).decrement(key);
+});
+
 test("the count ends with its window", async (t) => {
   const { url, limiter } = await serve(t, { prefix: randomUUID() }, { windowMs: 300, limit: 1 });
   await fetch(url);
