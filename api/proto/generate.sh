@@ -32,6 +32,11 @@ export LC_ALL=C # the order of the files decides the order in the description
 		$(find holdfast -name '*.proto' | sort)
 )
 
+# REST returns null for a time that is not set, and the generator has no option that says so for all fields.
+description=$out/api/openapi/holdfast.swagger.json
+sed 's/"format": "date-time"/&, "x-nullable": true/' "$description" > "$out/nullable"
+mv "$out/nullable" "$description"
+
 # generated runs a find action on the generated files below the current folder.
 generated() { find api fsm \( -name '*.pb.go' -o -name '*.swagger.json' \) "$@"; }
 if [ "${1:-}" = --check ]; then
