@@ -152,6 +152,18 @@ func TestConnectionClosesOnceItsCredentialIsInvalid(t *testing.T) {
 	})
 }
 
+func TestPasswordPortAdmitsAnonymousClientsOnlyWithAGrantForItsArea(t *testing.T) {
+	grants := []access.Grant{{Role: access.Read, Area: access.Flags, Pattern: "*"}}
+	s := New(Options{Metrics: NewMetrics(), Log: slog.New(slog.DiscardHandler), Auth: Auth{Anonymous: grants}})
+
+	for area, want := range map[access.Area]bool{access.Flags: true, "kv": false} {
+		c := &passwordClient{server: s, addr: &net.TCPAddr{}, area: area, required: true}
+		if _, err := c.Authenticate(t.Context(), ""); (err == nil) != want {
+			t.Errorf("a port for %s: got the error %v", area, err)
+		}
+	}
+}
+
 func TestMetricsCountAnonymousClients(t *testing.T) {
 	m := NewMetrics()
 	s := New(Options{Metrics: m, Log: slog.New(slog.DiscardHandler), Auth: Auth{GRPC: true, Anonymous: access.Unrestricted("").Grants}})

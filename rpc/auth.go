@@ -181,7 +181,9 @@ func (s *Server) PasswordEnv(port *serve.PasswordPort, l net.Listener, required 
 	return serve.PasswordEnv{
 		Listener: l, Node: open.node, Local: serve.Local{Table: open.table}, Log: s.options.Log, Budget: s.budget, Serving: s.ready,
 		Client: func(c net.Conn) serve.PasswordClient {
-			return &passwordClient{server: s, conn: c, addr: c.RemoteAddr(), required: required, requests: requests, seconds: seconds}
+			return &passwordClient{
+				server: s, conn: c, addr: c.RemoteAddr(), area: port.Area, required: required, requests: requests, seconds: seconds,
+			}
 		},
 	}
 }
@@ -191,6 +193,7 @@ type passwordClient struct {
 	server   *Server
 	conn     net.Conn
 	addr     net.Addr
+	area     access.Area
 	required bool
 	quota    *access.Quota // of the current principal; may be nil
 	requests prometheus.Counter
@@ -220,6 +223,11 @@ func (c *passwordClient) Authenticate(ctx context.Context, password string) (*ac
 	p, err := c.server.Authenticate(ctx, credentialOf(token, state, from), c.required)
 	if err != nil {
 		return nil, err
+	}
+
+	// An --anonymous grant for another area must not lift this port's limits for unauthenticated clients.
+	if p == c.server.anonymous && !p.MaySome(serve.Read, c.area) {
+		return nil, serve.ErrNoCredential
 	}
 
 	if err := c.server.trust(access.With(ctx, p), p); err != nil {

@@ -46,6 +46,7 @@ type conn struct {
 	baseContext context.Context   // carries the client's address
 	ctx         context.Context   // also carries the principal
 	principal   *access.Principal // nil until the client has authenticated
+	account     access.Account
 	password    string
 
 	id          int64
@@ -70,7 +71,8 @@ func newConn(ctx context.Context, s *server, raw net.Conn) *conn {
 	c := &conn{server: s, client: s.Client(raw), id: s.lastID.Add(1)}
 	c.baseContext = peer.NewContext(ctx, &peer.Peer{Addr: raw.RemoteAddr()})
 	c.ctx = c.baseContext
-	c.memory.reservation = s.Budget.NewReservation(access.AccountOf(c.ctx))
+	c.account = access.AccountOf(c.ctx)
+	c.memory.reservation = s.Budget.NewReservation(c.account)
 	c.socket = newSocket(raw, &c.memory)
 
 	c.parser = parser{in: bufio.NewReaderSize(c, bufferBytes), reserve: func(n int) error { return c.memory.take(c.ctx, n) }}
@@ -208,6 +210,10 @@ func (c *conn) plan(req request) (*command, plan, error) {
 func (c *conn) authenticate(password string) error {
 	c.flush() // the pending commands belong to the previous principal
 
+	if len(password) > maxUnauthenticatedBytes { // the connection keeps it outside the budget, and spaces can pad a valid key
+		return errWrongPass
+	}
+
 	p, err := c.client.Authenticate(c.ctx, password)
 	switch kind := serve.KindOf(err); {
 	case err == nil:
@@ -220,7 +226,8 @@ func (c *conn) authenticate(password string) error {
 	c.ctx = access.With(c.baseContext, p)
 	c.principal = p
 	c.password = password
-	c.memory.reservation.MoveTo(access.AccountOf(c.ctx))
+	c.account = access.AccountOf(c.ctx)
+	c.memory.reservation.MoveTo(c.account)
 	return nil
 }
 

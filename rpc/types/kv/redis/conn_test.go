@@ -10,6 +10,7 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/kv"
 	state "github.com/holdfastdb/holdfast/fsm/types/kv"
+	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve/servetest"
 )
 
@@ -66,6 +67,71 @@ func TestLargeRepliesAreSpreadOverFramesInOrder(t *testing.T) {
 
 		c.send("MGET" + strings.Repeat(" a", count) + "\r\nPING\r\n")
 		c.expect("-ERR the command was executed, but its reply does not fit…", "+PONG")
+	})
+}
+
+func TestMGetStopsReadingOnceItsReplyCannotFit(t *testing.T) {
+	withNode(t, func(n *node) {
+		c := n.dial()
+		c.do("SET", "a", largest)
+		c.send("MGET" + strings.Repeat(" a", 2000) + "\r\nSTRLEN a\r\n")
+		c.expect("-ERR the command was executed, but its reply does not fit…", fmt.Sprint(":", len(largest)))
+
+		if got, limit := n.queries.Load(), int64(budgetBytes/state.MaxReturnedBytes); got > limit {
+			n.t.Errorf("got %d queries, want at most %d", got, limit)
+		}
+	})
+}
+
+func TestLargeValuesDoNotWaitForMemory(t *testing.T) {
+	withNode(t, func(n *node) {
+		c := n.dial()
+		c.do("SET", "a", largest)
+
+		others := n.budget.NewReservation(access.Unrestricted(access.LocalName).Account())
+		defer others.Release()
+		others.ForceReserve(budgetBytes)
+
+		began := time.Now()
+		c.run(`MGET a a a a a a a a => -ERR the command was executed, but its reply does not fit…`)
+		if waited := time.Since(began); waited > 0 {
+			n.t.Errorf("the values stayed in memory for %v", waited)
+		}
+	})
+}
+
+func TestReadsDoNotWaitForThoseOfAnotherAPIKey(t *testing.T) {
+	runNode(t, true, func(n *node) {
+		busyKey, otherKey := n.key("busy", "read:kv"), n.key("other", "read:kv")
+		for range maxQueriesInFlight {
+			c := n.dial()
+			c.do("AUTH", busyKey)
+			n.nextQueryDelay.Store(int64(time.Second))
+			c.send("GET a\r\n")
+			synctest.Wait()
+		}
+
+		began := time.Now()
+		n.dial().run("AUTH " + otherKey + " => +OK\nGET a => $-1")
+		if waited := time.Since(began); waited > 0 {
+			n.t.Errorf("the read waited for %v", waited)
+		}
+	})
+}
+
+func TestScanExaminesFewerKeysWithALongPattern(t *testing.T) {
+	withNode(t, func(n *node) {
+		c := n.dial()
+		for i := range 40 {
+			c.do("SET", fmt.Sprint(i), "1")
+		}
+
+		for length, want := range map[int]bool{32: true, pb.MaxKeyBytes: false} {
+			reply := c.do("SCAN", "0", "COUNT", "1000", "MATCH", strings.Repeat("x", length))
+			if isComplete := reply == "[0 []]"; isComplete != want {
+				n.t.Errorf("a pattern of %d bytes got %s", length, reply)
+			}
+		}
 	})
 }
 
@@ -231,12 +297,18 @@ func TestPasswordIsAnAPIKey(t *testing.T) {
 
 		c := n.dial()
 		c.send(encode("AUTH", key) + encode("SET", "a", largest))
-		c.expect("+OK", "+OK")
+		c.send(encode("AUTH", key+strings.Repeat(" ", maxUnauthenticatedBytes)))
+		c.expect("+OK", "+OK", "-WRONGPASS …")
 
-		for input, want := range map[string]string{"*11\r\n": "multibulk", "*1\r\n$20000\r\n": "bulk"} {
+		for input, want := range map[string]string{
+			"*11\r\n":                            "unauthenticated multibulk length",
+			"*1\r\n$20000\r\n":                   "unauthenticated bulk length",
+			strings.Repeat("a ", 11) + "\r\n":    "too big unauthenticated inline request",
+			strings.Repeat("a", 20_000) + "\r\n": "too big unauthenticated inline request",
+		} {
 			c := n.dial()
 			c.send(input)
-			c.expect("-ERR Protocol error: unauthenticated "+want+" length", closed)
+			c.expect("-ERR Protocol error: "+want, closed)
 		}
 	})
 }

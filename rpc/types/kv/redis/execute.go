@@ -65,6 +65,14 @@ func (c *call) isFinished() bool { return c.result != nil || c.err != nil }
 
 func isUnfinished(c *call) bool { return !c.isFinished() }
 
+func isDropped(c *call) bool { return errors.Is(c.err, errReplyDropped) }
+
+// canReply reports whether the command's reply is known. An MGET that has lost a value fails, so its other keys need not be read.
+func (p *pending) canReply() bool {
+	next := slices.IndexFunc(p.calls, isUnfinished)
+	return next < 0 || slices.ContainsFunc(p.calls[:next], isDropped)
+}
+
 // enqueue adds a command to the batch. Each action is a call of its own, unless the plan is atomic.
 func (c *conn) enqueue(p plan, memory int) {
 	size := 1
@@ -94,12 +102,12 @@ func (c *conn) flush() {
 			size = callsAfterResend
 		}
 
-		for len(calls) > 0 && calls[0].isFinished() {
-			calls = calls[1:]
-		}
-		for len(commands) > 0 && !slices.ContainsFunc(commands[0].calls, isUnfinished) {
+		for len(commands) > 0 && commands[0].canReply() {
 			c.reply(&commands[0])
 			commands = commands[1:]
+		}
+		for len(calls) > 0 && calls[0].isFinished() {
+			calls = calls[1:]
 		}
 
 		if c.writer.out.Flush() != nil {
@@ -171,7 +179,8 @@ func (c *conn) execute(round []*call) {
 	}
 	others.Wait()
 
-	c.account(round)
+	c.record(round)
+	c.chargeValues(round)
 }
 
 // route sorts the calls by their shards, and keeps their order within each.
@@ -197,8 +206,8 @@ func (c *conn) route(round []*call) error {
 	return nil
 }
 
-// account charges the values that a round has returned to the budget, and reports its changes to the audit log.
-func (c *conn) account(round []*call) {
+// record reports the changes of a round to the audit log, and halts the connection after an unknown outcome.
+func (c *conn) record(round []*call) {
 	for _, done := range round {
 		if !done.isFinished() {
 			continue
@@ -209,20 +218,31 @@ func (c *conn) account(round []*call) {
 				c.audit(a, done.err)
 			}
 		}
+		c.halted = c.halted || errors.Is(done.err, fsm.ErrOutcomeUnknown)
+	}
+}
 
-		size := 0
+// chargeValues charges the values that a round has returned to the budget, or drops them. It reserves their sum, because all of
+// them would stay in memory, uncounted, while each one waited for its own reservation.
+func (c *conn) chargeValues(round []*call) {
+	total := 0
+	for _, done := range round {
 		for _, out := range done.result.GetOutcomes() {
-			size += len(out.OldValue)
+			done.memory += len(out.OldValue)
 		}
+		total += done.memory
+	}
 
-		if c.memory.take(c.ctx, size) == nil {
-			done.memory = size
-		} else {
+	if c.memory.take(c.ctx, total) == nil {
+		return
+	}
+
+	for _, done := range round {
+		if done.memory > 0 {
+			done.memory = 0
 			done.result = nil
 			done.err = errReplyDropped
 		}
-
-		c.halted = c.halted || errors.Is(done.err, fsm.ErrOutcomeUnknown)
 	}
 }
 
@@ -257,7 +277,7 @@ func (c *conn) executeInShard(calls []*call) {
 
 // read executes calls without the log. It stops at the first one that must be resent.
 func (c *conn) read(calls []*call) {
-	results, err := c.server.reads.query(calls[0].shard, frameOf(calls))
+	results, err := c.server.reads.query(queueID{calls[0].shard, c.account}, frameOf(calls))
 	if err != nil {
 		fail(calls, err)
 		return
@@ -321,7 +341,7 @@ func (c *conn) finish(done *call, result fsm.Result) {
 	}
 }
 
-// reply writes the reply to a command whose calls have finished, and releases its memory.
+// reply writes the reply to a command, finishes its remaining calls, and releases its memory.
 func (c *conn) reply(p *pending) {
 	var all results
 	var err error

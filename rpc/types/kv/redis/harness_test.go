@@ -32,7 +32,10 @@ type node struct {
 	stop     func(context.Context)
 
 	frames, largestResults atomic.Int64 // of the listener's commands
+	queries                atomic.Int64
 	isCutOff               atomic.Bool
+	// nextQueryDelay is how long the next query takes, as a time.Duration.
+	nextQueryDelay atomic.Int64
 	// clockAhead is how far the node's clock is ahead of shard time.
 	clockAhead time.Duration
 }
@@ -84,6 +87,12 @@ func (n *node) Do(ctx context.Context, group uint32, calls []fsm.Call) (fsm.Fram
 	}
 	n.largestResults.Store(max(size, n.largestResults.Load()))
 	return out, err
+}
+
+func (n *node) Query(ctx context.Context, group uint32, calls []fsm.Call) ([]fsm.Result, fsm.Applied, error) {
+	n.queries.Add(1)
+	time.Sleep(time.Duration(n.nextQueryDelay.Swap(0)))
+	return n.Cluster.Query(ctx, group, calls)
 }
 
 // rest sends a REST request that must succeed.

@@ -64,7 +64,7 @@ func (p *parser) next(isAuthenticated bool) (req request, err error) {
 	if count, isArray := bytes.CutPrefix(line, []byte("*")); isArray {
 		err = p.readArray(&req, count, isAuthenticated)
 	} else {
-		err = p.splitInline(&req, line)
+		err = p.splitInline(&req, line, isAuthenticated)
 	}
 	return req, err
 }
@@ -172,11 +172,14 @@ func (p *parser) admit(req *request, size int) bool {
 const spaces = " \t\r\n\v\f"
 
 // splitInline parses a command that was typed as one line, with the quoting of a shell.
-func (p *parser) splitInline(req *request, line []byte) error {
+func (p *parser) splitInline(req *request, line []byte, isAuthenticated bool) error {
 	for line = bytes.TrimLeft(line, spaces); len(line) > 0; line = bytes.TrimLeft(line, spaces) {
 		word, rest, ok := cutWord(line)
-		if !ok {
+		switch {
+		case !ok:
 			return protocolError("unbalanced quotes in request")
+		case !isAuthenticated && (len(req.args) == maxUnauthenticatedArgs || len(word) > maxUnauthenticatedBytes):
+			return protocolError("too big unauthenticated inline request")
 		}
 
 		if p.admit(req, len(word)) {

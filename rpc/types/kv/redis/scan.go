@@ -16,6 +16,8 @@ import (
 
 const (
 	defaultScanCount, maxScanCount = 10, 1000
+	// maxPatternWork limits COUNT times the length of the pattern. Matching takes up to that many steps for each byte of a key.
+	maxPatternWork = 32 * maxScanCount
 	// maxScannedShards is how many shards one SCAN visits in search of its COUNT.
 	maxScannedShards = 16
 	// endOfScan is the position after the last slot.
@@ -107,6 +109,7 @@ func parseScan(args [][]byte) (scan, error) {
 		}
 	}
 
+	s.count = min(s.count, maxPatternWork/max(len(s.pattern), 1))
 	return s, nil
 }
 
