@@ -223,6 +223,11 @@ func (c *conn) authenticate(password string) error {
 		return err
 	}
 
+	// Anonymous grants for other areas, such as read:cluster for Prometheus, must not keep a client from being asked for its password.
+	if password == "" && !p.MaySome(serve.Read, kv.Area) {
+		return errWrongPass
+	}
+
 	c.ctx = access.With(c.baseContext, p)
 	c.principal = p
 	c.password = password
