@@ -1,5 +1,5 @@
-// Package clients runs third-party clients and tools against real Holdfast processes: OpenFeature providers, beanstalkd, SQS, tus
-// and Segment clients, Prometheus, DuckDB and others. It also checks the queries of the shipped alerts and dashboards.
+// Package clients runs third-party clients and tools against real Holdfast processes: OpenFeature providers, beanstalkd, Redis, SQS,
+// tus and Segment clients, Prometheus, DuckDB and others. It also checks the queries of the shipped alerts and dashboards.
 package clients
 
 import (

@@ -11,11 +11,13 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 	"sync"
 	"testing"
 
+	"github.com/holdfastdb/holdfast/internal/testenv"
 	"github.com/holdfastdb/holdfast/internal/testenv/testproc"
 )
 
@@ -85,9 +87,14 @@ func awaitHealth(t *testing.T, at *node, size int) {
 	})
 }
 
-// restart stops a node gracefully, and starts it again with extra flags and the same HTTP and gossip addresses.
+// restart stops a node gracefully, and starts it again.
 func (n *node) restart(t *testing.T, flags ...string) {
 	must(t, n.Stop(testproc.Timeout))
+	n.startAgain(t, flags...)
+}
+
+// startAgain starts a node that has exited, with extra flags and the same HTTP and gossip addresses.
+func (n *node) startAgain(t *testing.T, flags ...string) {
 	args := slices.Concat(n.Cmd.Args[1:], []string{"--http", n.HTTP, "--gossip", n.Gossip}, flags)
 	n.Process = testproc.MustStart(t, exec.CommandContext(t.Context(), n.Cmd.Path, args...))
 }
@@ -169,4 +176,12 @@ func startBalancer(t *testing.T, backends ...string) string {
 		work.Wait()
 	})
 	return l.Addr().String()
+}
+
+// useEnvOf puts the directory of a program first in PATH, to use the Python and Node.js that were installed with it.
+func useEnvOf(t *testing.T, program string) {
+	testenv.RequireBinary(t, program)
+	path, err := exec.LookPath(program)
+	must(t, err)
+	t.Setenv("PATH", filepath.Dir(path)+string(os.PathListSeparator)+os.Getenv("PATH"))
 }

@@ -9,7 +9,6 @@ import (
 	"net/http"
 	"os"
 	"os/exec"
-	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
@@ -52,14 +51,6 @@ func useSQS(t *testing.T, nodes []*node) *sqs.Client {
 	provider := credentials.NewStaticCredentialsProvider(key.ID, key.Secret, "")
 	retries := retry.NewStandard(func(o *retry.StandardOptions) { o.MaxAttempts, o.MaxBackoff = 20, 2*time.Second })
 	return sqs.New(sqs.Options{BaseEndpoint: &endpoint, Region: "eu-west-1", Credentials: provider, Retryer: retries})
-}
-
-// useCeleryEnv puts Celery's directory first in PATH, to use the Python and Node.js installed there. sqs-consumer needs Node.js 22.
-func useCeleryEnv(t *testing.T) {
-	testenv.RequireBinary(t, "celery")
-	path, err := exec.LookPath("celery")
-	must(t, err)
-	t.Setenv("PATH", filepath.Dir(path)+string(os.PathListSeparator)+os.Getenv("PATH"))
 }
 
 // workerOutput counts the lines that workers print.
@@ -156,7 +147,7 @@ func (s *workerOutput) startGoWorker(t *testing.T, client *sqs.Client) io.Writer
 
 func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 	const tasks = 1000
-	useCeleryEnv(t)
+	useEnvOf(t, "celery") // sqs-consumer needs Node.js 22
 	dir := npmInstall(t, "../../../examples/queues/node")
 	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
 
@@ -223,7 +214,7 @@ func TestSQSClientsLoseNoTasksDuringRollingRestart(t *testing.T) {
 }
 
 func TestSQSExamplesAndErrorTypes(t *testing.T) {
-	useCeleryEnv(t)
+	useEnvOf(t, "celery")
 	scripts := npmInstall(t, "../../../examples/queues/node")
 	python := "../../../examples/queues/python"
 	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
@@ -251,7 +242,7 @@ func TestSQSExamplesAndErrorTypes(t *testing.T) {
 }
 
 func TestSQSWorkersSurviveFailingMessages(t *testing.T) {
-	useCeleryEnv(t)
+	useEnvOf(t, "celery")
 	dir := npmInstall(t, "../../../examples/queues/node")
 	must(t, os.CopyFS(dir, os.DirFS("testdata/sqs")))
 	client := useSQS(t, []*node{startNode(t, build(t), "n1", "--bootstrap", "--shards", "1", "--sqs", anyPort)})
