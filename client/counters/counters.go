@@ -18,6 +18,7 @@ import (
 	"context"
 	"fmt"
 	"iter"
+	"strings"
 	"time"
 
 	"google.golang.org/grpc"
@@ -146,7 +147,13 @@ func (s *Service) Get(ctx context.Context, key string) (*Counter, error) {
 // GetBatch returns up to 1,000 counters in the order of their keys. Each is read as by [Service.Get], but together they are not a
 // consistent snapshot. An invalid key gets an empty Counter and a warning; if no key is valid, the error is a client.ErrInvalid.
 func (s *Service) GetBatch(ctx context.Context, keys ...string) ([]*Counter, error) {
-	resp, err := pb.NewCountersClient(s.c.Retrying()).BatchGet(ctx, &pb.BatchGetRequest{Keys: keys})
+	// Protobuf cannot send a key that is not UTF-8, which would fail the whole batch. With a control character, it is invalid too.
+	req := &pb.BatchGetRequest{}
+	for _, key := range keys {
+		req.Keys = append(req.Keys, strings.ToValidUTF8(key, "\x00"))
+	}
+
+	resp, err := pb.NewCountersClient(s.c.Retrying()).BatchGet(ctx, req)
 	if err != nil {
 		return nil, err
 	}
