@@ -162,8 +162,8 @@ func (m *Machine) injectedReexecution(outcome *FrameOutcome) bool {
 func (m *Machine) executeCalls(tx *Tx, calls []Call) ([]byte, []Result, error) {
 	encoded := make([]byte, 0, 8+24*len(calls))
 	encoded = binary.AppendUvarint(encoded, uint64(len(calls)))
+	tx.frameCost = 0
 	for i, call := range calls {
-		tx.resultBytes = len(encoded)
 		code, err := m.executeCall(tx, i, call)
 		if err != nil {
 			return nil, nil, err

@@ -35,7 +35,7 @@ type Tx struct {
 	op     int
 	key    []byte // scratch
 
-	resultBytes int
+	frameCost int
 }
 
 // Now returns the shard time of the entry being applied.
@@ -56,9 +56,12 @@ func (tx *Tx) Level() int { return tx.level }
 // Op returns the position of the operation in its entry, starting at 0. The pair (Index, Op) is unique within a shard.
 func (tx *Tx) Op() int { return tx.op }
 
-// ResultBytes returns the encoded size of the results that the earlier commands of the same frame have returned. A shard stores those
-// results, so a command whose result can be far larger than its request must limit their total, for example by returning FrameFull.
-func (tx *Tx) ResultBytes() int { return tx.resultBytes }
+// FrameCost returns the sum of the AddCost calls in the current frame. A command whose result or rows can be far larger than its request
+// must limit their total, for example by returning FrameFull.
+func (tx *Tx) FrameCost() int { return tx.frameCost }
+
+// AddCost adds to FrameCost. The cost must be the same on all replicas, so it must not depend on the cache or on the wording of an error.
+func (tx *Tx) AddCost(cost int) { tx.frameCost += cost }
 
 // fullKey returns key prefixed with the type's number. The result is valid until the next call.
 func (tx *Tx) fullKey(key []byte) []byte {

@@ -172,12 +172,18 @@ func (s *Shard) Expiries() (n int) {
 	return n
 }
 
+// Frame executes commands in one frame.
+func (s *Shard) Frame(calls ...fsm.Call) []fsm.Result {
+	s.t.Helper()
+	return s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}}).Frames[0].Results
+}
+
 // Call executes an encoded command or query.
 func (s *Shard) Call(number uint8, body []byte) fsm.Result {
 	s.t.Helper()
 	calls := []fsm.Call{{Type: s.typ.ID, Op: number, Body: body}}
 	if number < firstQuery {
-		return s.apply(fsm.Entry{Frames: []fsm.Frame{{Calls: calls}}}).Frames[0].Results[0]
+		return s.Frame(calls...)[0]
 	}
 
 	s.apply(fsm.Entry{Kind: fsm.NoopEntry}) // advances shard time to Now

@@ -3,10 +3,12 @@ package kv
 import (
 	"fmt"
 	"math"
+	"strings"
 	"testing"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/kv"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/message"
 	"github.com/holdfastdb/holdfast/fsm/message/messagetest"
 )
 
@@ -121,5 +123,45 @@ func TestRejectedTransactionChangesNothing(t *testing.T) {
 		if do(t, s, &pb.Action{Key: "{a}1"})[0].Existed {
 			t.Errorf("a transaction that was rejected with %v has set a key", code)
 		}
+	}
+}
+
+func resendable(actions ...*pb.Action) fsm.Call {
+	body, _ := (&pb.Transaction{Actions: actions, Resendable: true}).MarshalVT()
+	return fsm.Call{Type: pb.TypeID, Op: OpWrite, Body: body}
+}
+
+func TestShortRequestsCannotLoadManyLargeValues(t *testing.T) {
+	s := messagetest.New(t, Type())
+	var reads []*pb.Action
+	for i := range maxLoadedBytes/pb.MaxValueBytes + 1 {
+		key := fmt.Sprint("{a}", i)
+		do(t, s, &pb.Action{Kind: pb.Action_SET, Key: key, Value: make([]byte, pb.MaxValueBytes)})
+		reads = append(reads, &pb.Action{Key: key})
+	}
+
+	if got := s.Call(OpRead, resendable(reads...).Body); got.Code != fsm.Invalid {
+		t.Errorf("a query: got %v, want Invalid", got.Code)
+	}
+
+	small := resendable(setFor("b", 1000))
+	if got := s.Frame(resendable(reads...), small); got[0].Code != fsm.Invalid || string(got[1].Body) != fsm.FrameFull {
+		t.Errorf("one transaction: got %v and %v, want Invalid and a full frame", got[0].Err(), got[1].Err())
+	}
+	if got := s.Frame(resendable(reads[1:]...), resendable(reads[0]), small); got[1].Code != fsm.OK || string(got[2].Body) != fsm.FrameFull {
+		t.Errorf("two transactions: got %v and %v, want no error and a full frame", got[1].Err(), got[2].Err())
+	}
+}
+
+// Replicas that run different releases may word an error differently.
+func TestWordingOfAnEarlierErrorDoesNotDecideWhetherAFrameIsFull(t *testing.T) {
+	const opReject = 3
+	typ := Type()
+	typ.Ops = append(typ.Ops, message.Command(opReject, "reject", func(*fsm.Tx, *pb.Transaction) (*pb.Outcomes, error) {
+		return nil, fsm.Errorf(fsm.Conflict, "%s", strings.Repeat("x", MaxReturnedBytes))
+	}))
+
+	if got := messagetest.New(t, typ).Frame(fsm.Call{Type: pb.TypeID, Op: opReject}, resendable(setFor("a", 1000)))[1]; got.Code != fsm.OK {
+		t.Errorf("got %v, want no error", got.Err())
 	}
 }

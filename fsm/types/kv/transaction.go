@@ -11,9 +11,20 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/message"
 )
 
-// MaxReturnedBytes limits the values that one transaction returns. It is also the size of a frame's results from which resendable
-// transactions are rejected, because a shard stores the results of its commands.
-const MaxReturnedBytes = 1 << 20
+// A short request can name many large entries, so a transaction has limits of its own. Once the transactions of a frame have together
+// reached one, the resendable ones that follow are rejected.
+const (
+	// MaxReturnedBytes limits the returned values, because a shard stores the results of its commands.
+	MaxReturnedBytes = 1 << 20
+	// maxLoadedBytes limits the stored values of the keys, because every replica keeps them in memory until it has applied the log entry.
+	maxLoadedBytes = 4 << 20
+)
+
+// cost is the size of the values that a transaction has returned and loaded.
+type cost struct{ returned, loaded int }
+
+// scaled returns the size that is closer to its limit, scaled so that the limit is MaxReturnedBytes.
+func (c cost) scaled() int { return max(c.returned, c.loaded/(maxLoadedBytes/MaxReturnedBytes)) }
 
 // OverQuota is the message of the fsm.Exhausted error for a transaction that exceeds its max_growth. Nodes recognize the error by
 // this text, so it must not change.
@@ -29,12 +40,14 @@ type draft struct {
 
 // write executes a transaction. A command cannot roll back, so the actions work on drafts, which are stored only after all checks.
 func write(tx *fsm.Tx, t *pb.Transaction) (*pb.Outcomes, error) {
-	// Results only grow, so all later resendable transactions of the frame are rejected too, and none overtakes this one.
-	if t.Resendable && tx.ResultBytes() >= MaxReturnedBytes {
+	// The cost only grows, so all later resendable transactions of the frame are rejected too, and none overtakes this one.
+	if t.Resendable && tx.FrameCost() >= MaxReturnedBytes {
 		return nil, fsm.Errorf(fsm.Exhausted, "%s", fsm.FrameFull)
 	}
 
-	result, drafts, err := run(tx, t)
+	var spent cost
+	result, drafts, err := run(tx, t, &spent)
+	tx.AddCost(spent.scaled())
 	if err != nil {
 		return nil, err
 	}
@@ -57,15 +70,14 @@ func write(tx *fsm.Tx, t *pb.Transaction) (*pb.Outcomes, error) {
 
 // read executes a transaction that only reads.
 func read(v *fsm.View, t *pb.Transaction) (*pb.Outcomes, error) {
-	result, _, err := run(v, t)
+	result, _, err := run(v, t, &cost{})
 	return result, err
 }
 
-// run applies the actions to drafts of their keys. It changes no row.
-func run(r message.Reader, t *pb.Transaction) (_ *pb.Outcomes, drafts []draft, _ error) {
+// run applies the actions to drafts of their keys. It changes no row. It updates spent even if it fails.
+func run(r message.Reader, t *pb.Transaction, spent *cost) (_ *pb.Outcomes, drafts []draft, _ error) {
 	now := int64(r.Now())
 	result := &pb.Outcomes{NowMs: now, Outcomes: make([]*pb.Outcome, len(t.Actions))}
-	returned := 0
 
 	for i, a := range t.Actions {
 		at := slices.IndexFunc(drafts, func(d draft) bool { return d.key == a.Key })
@@ -75,14 +87,15 @@ func run(r message.Reader, t *pb.Transaction) (_ *pb.Outcomes, drafts []draft, _
 				return nil, nil, err
 			}
 
+			spent.loaded += len(stored.GetValue())
 			at = len(drafts)
 			drafts = append(drafts, draft{key: a.Key, stored: stored, current: unlessExpired(stored, now)})
 		}
 
 		result.Outcomes[i] = drafts[at].apply(a, now)
-		returned += len(result.Outcomes[i].OldValue)
-		if returned > MaxReturnedBytes {
-			return nil, nil, fsm.Errorf(fsm.Invalid, "the transaction would return more than %d bytes of values", MaxReturnedBytes)
+		spent.returned += len(result.Outcomes[i].OldValue)
+		if spent.scaled() > MaxReturnedBytes {
+			return nil, nil, fsm.Errorf(fsm.Invalid, "a transaction may use %d bytes of stored values, and return %d", maxLoadedBytes, MaxReturnedBytes)
 		}
 	}
 
