@@ -5,6 +5,7 @@ import (
 	"strconv"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/kv"
@@ -181,6 +182,8 @@ func TestTransactionMustFitOneFrame(t *testing.T) {
 func TestFullQuotaGivesOOMButAllowsDeletes(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.rest("PUT", "kv:quota", `{"quota_bytes": 100}`)
+		synctest.Wait() // for the measurement, which could otherwise miss the first write
+
 		c := n.dial()
 		c.run(`SET a 1 => +OK`)
 		c.run(`
