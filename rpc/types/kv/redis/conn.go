@@ -257,7 +257,7 @@ func (c *conn) authorize(actions []*pb.Action) error {
 		}
 
 		if !c.principal.May(role, kv.Area, a.Key) {
-			c.audit(a, nil)
+			c.auditDenial(a)
 			return c.denial("access a key", role)
 		}
 	}
@@ -272,11 +272,11 @@ func (c *conn) denial(activity string, role access.Role) error {
 	return errorf("NOPERM No permissions to %s: it needs the grant %s:%s", activity, role, kv.Area)
 }
 
-// audit reports an action to the audit log as the equivalent gRPC request: as denied if the client lacks the grant, and otherwise
-// with the given outcome.
-func (c *conn) audit(a *pb.Action, outcome error) {
+// auditDenial reports an action for which the client lacks the grant to the audit log, as the equivalent gRPC request. Allowed actions
+// are the traffic of applications, and are not recorded.
+func (c *conn) auditDenial(a *pb.Action) {
 	report := func(method string, req proto.Message) {
-		_ = c.server.Local.Observe(c.ctx, method, a.Key, req, func() error { return outcome }) // the caller knows the error
+		_ = c.server.Local.Observe(c.ctx, method, a.Key, req, func() error { return nil }) // the caller knows the error
 	}
 
 	switch a.Kind {

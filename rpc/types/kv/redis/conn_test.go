@@ -335,10 +335,13 @@ func TestGrantsLimitKeysAndTheAuditLogHasOnlyPseudonyms(t *testing.T) {
 
 		time.Sleep(time.Minute)
 		records := fmt.Sprint(n.rest("GET", "audit?who=key:tenant", ""))
-		for _, want := range []string{"PERMISSION_DENIED", "operation:Set outcome:OK", "operation:List outcome:OK"} {
+		for _, want := range []string{"PERMISSION_DENIED", "operation:List outcome:OK"} {
 			if !strings.Contains(records, want) {
 				n.t.Errorf("the audit log lacks %q: %s", want, records)
 			}
+		}
+		if strings.Contains(records, "operation:Set outcome:OK") {
+			n.t.Errorf("the audit log has an application's write: %s", records)
 		}
 		if strings.Contains(records+n.Logs.String(), "{secret}") {
 			n.t.Errorf("a key has leaked: %s %s", records, n.Logs.String())

@@ -179,7 +179,7 @@ func (c *conn) execute(round []*call) {
 	}
 	others.Wait()
 
-	c.record(round)
+	c.halted = c.halted || slices.ContainsFunc(round, func(done *call) bool { return errors.Is(done.err, fsm.ErrOutcomeUnknown) })
 	c.chargeValues(round)
 }
 
@@ -204,22 +204,6 @@ func (c *conn) route(round []*call) error {
 
 	slices.SortStableFunc(round, func(a, b *call) int { return cmp.Compare(a.shard, b.shard) })
 	return nil
-}
-
-// record reports the changes of a round to the audit log, and halts the connection after an unknown outcome.
-func (c *conn) record(round []*call) {
-	for _, done := range round {
-		if !done.isFinished() {
-			continue
-		}
-
-		for _, a := range done.actions {
-			if a.Kind == pb.Action_SET || a.Kind == pb.Action_DELETE {
-				c.audit(a, done.err)
-			}
-		}
-		c.halted = c.halted || errors.Is(done.err, fsm.ErrOutcomeUnknown)
-	}
 }
 
 // chargeValues charges the values that a round has returned to the budget, or drops them. It reserves their sum, because all of
