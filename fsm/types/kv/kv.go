@@ -18,7 +18,7 @@ import (
 // Operation codes in the Raft log. The first three take a pb.Transaction; OpFor chooses among them.
 const (
 	OpWrite  = 1
-	OpDelete = 2 // only deletes and reads
+	OpDelete = 2 // only deletes, changes of an expiry and reads, which add nothing to the usage
 	OpRead   = 64
 	OpList   = 65
 	OpScan   = 66
@@ -73,7 +73,7 @@ func OpFor(actions []*pb.Action) uint8 {
 	for _, a := range actions {
 		switch a.Kind {
 		case pb.Action_READ:
-		case pb.Action_DELETE:
+		case pb.Action_DELETE, pb.Action_EXPIRE:
 			op = OpDelete
 		default:
 			return OpWrite

@@ -165,3 +165,17 @@ func TestWordingOfAnEarlierErrorDoesNotDecideWhetherAFrameIsFull(t *testing.T) {
 		t.Errorf("got %v, want no error", got.Err())
 	}
 }
+
+func TestSessionsCanBeReadExtendedAndDeletedOnAFullDisk(t *testing.T) {
+	registry, err := fsm.New(Type())
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for kind, want := range map[pb.Action_Kind]bool{pb.Action_EXPIRE: true, pb.Action_DELETE: true, pb.Action_SET: false, pb.Action_INCREMENT: false} {
+		op, _ := registry.Lookup(pb.TypeID, OpFor([]*pb.Action{{Kind: pb.Action_READ}, {Kind: kind}}))
+		if op.IsEssential() != want {
+			t.Errorf("%v is accepted: %v, want %v", kind, op.IsEssential(), want)
+		}
+	}
+}
