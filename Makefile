@@ -177,7 +177,7 @@ chaos: ## test real processes under faults for CHAOS_MINUTES (30) and update doc
 		go test -count 1 -timeout 0 -v ./cluster-tests/chaos
 
 .PHONY: redis-failover
-redis-failover: ## count the acknowledged writes that Holdfast and Valkey lose in FAILOVERS (3) failovers of each kind, and update docs/results/redis-failover.md (13 minutes; needs root, ip, iptables and valkey-server)
+redis-failover: ## count the acknowledged writes that Holdfast and Valkey lose in FAILOVERS (3) failovers of each kind, and update docs/results/redis-failover.md (15 minutes; needs root, ip, iptables and valkey-server)
 	FAILOVERS=$${FAILOVERS:-3} FAILOVER_OUT=$${FAILOVER_OUT-$(CURDIR)/docs/results/redis-failover.md} \
 		go test -count 1 -timeout 0 -v -run TestRedisFailoverComparedWithValkey ./cluster-tests/chaos
 
