@@ -10,6 +10,7 @@ import (
 
 	activitypb "github.com/holdfastdb/holdfast/api/pb/activity"
 	filespb "github.com/holdfastdb/holdfast/api/pb/files"
+	kvpb "github.com/holdfastdb/holdfast/api/pb/kv"
 	metricspb "github.com/holdfastdb/holdfast/api/pb/metrics"
 	notificationspb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	suggestpb "github.com/holdfastdb/holdfast/api/pb/suggest"
@@ -95,7 +96,9 @@ func (c *Cluster) contentsAt(t *testing.T, index func(group uint32) uint64) cont
 		}
 	}
 
-	shardWidePrefixes := map[byte]string{sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD"}
+	shardWidePrefixes := map[byte]string{
+		sessions.TypeID: "codn", links.TypeID: "hcn", usage.TypeID: "r", notificationspb.TypeID: "ysx", filespb.TypeID: "udD", kvpb.TypeID: "u",
+	}
 	for _, shard := range c.list()[0].running().Node.Topology().Shards {
 		for stored, value := range c.stateAt(t, shard.ID, index(shard.ID), types) {
 			id, key, expiry := fsm.OwnerOf([]byte(stored))
@@ -164,6 +167,7 @@ func (c contents) emptyRequiredTables() (empty []table) {
 		{typeID: activitypb.TypeID}:      {pageHeads, 'P'},
 		{typeID: metricspb.TypeID}:       {pageHeads, 'P', metricRows, 's'},
 		{typeID: suggestpb.TypeID}:       {pageHeads, 'P', 'i', 'p', 's', expiryPrefix},
+		{typeID: kvpb.TypeID}:            {'e', 's'},
 		{true, catalog.TypeID, 0}:        {'p', 'a'},
 		{true, usage.TypeID, 0}:          {'i', 'v'},
 	} {
