@@ -26,7 +26,8 @@ FIRST := ./node/process ./node ./cmd/holdfast
 # Packages that make test leaves to make test-slow. Each links a whole node, which takes seconds, to test a checker or the SDK.
 SLOW_PACKAGES := ./cluster-tests/check ./cluster-tests/planted ./cluster-tests/sdk/...
 # make vet runs all of go vet, so go test need not run a part of it again.
-GO_TEST := go test -vet=off -timeout 30m -p $(TEST_PACKAGES)
+# The timeout only catches hangs. Next to other jobs on two cores, the slowest package needs 20 minutes.
+GO_TEST := go test -vet=off -timeout 50m -p $(TEST_PACKAGES)
 
 # With this GOGC, the compiler and the linker use more memory and less time.
 vet lint test test-type race test-slow-sim test-slow-real test-clients test-console test-release: export GOGC ?= 300
