@@ -190,7 +190,11 @@ func PointOp[Q any, P request[Q], R response](number uint8, name string, run fun
 
 // Level is the feature level of this build. Each release that adds commands or stored formats raises it, so that nothing
 // enters the log before all members can read it. A member that encounters an entry of a higher level stops.
-const Level = 17
+const Level = 18
+
+// SuppressionLevel is the feature level that added the suppression list of notifications, content for each channel, and the
+// archiving of inbox items; docs/operations/upgrade.md has the whole list.
+const SuppressionLevel = 18
 
 // KeyValueLevel is the feature level that added key-value entries, and more conditions and expiry options for counters;
 // docs/operations/upgrade.md has the whole list.
