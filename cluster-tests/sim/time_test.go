@@ -195,6 +195,28 @@ func TestShardTimeCanBeSetBackAfterAllClocksWereAhead(t *testing.T) {
 	})
 }
 
+// A new leader knows its shard's time only after it has applied the log. Polling fast hits the moment before that in some seeds.
+func TestTimeResetRightAfterElectionsIncludesEveryShard(t *testing.T) {
+	testenv.Slow(t)
+	const shards = 4
+	for seed := range uint64(12) {
+		operate(t, Options{Nodes: 3, Shards: shards, Seed: seed + 1}, func(o *operator) {
+			o.reboot(3*time.Hour, o.list()...)
+			o.awaitHealthy()
+			o.must(o.writeEveryType())
+			o.reboot(0, o.list()...)
+
+			var reset *pb.ResetTimeResponse
+			for begin := time.Now(); reset == nil && time.Since(begin) < time.Minute; time.Sleep(time.Millisecond) {
+				reset, _ = o.api.ResetTime(o.t.Context(), &pb.ResetTimeRequest{DryRun: true})
+			}
+			if len(reset.GetShards()) != shards+1 {
+				o.t.Errorf("seed %d: got %v, want the catalog and %d shards", seed+1, reset, shards)
+			}
+		})
+	}
+}
+
 func (o *operator) counter(key string) int64 {
 	c, err := o.sdk.Counters().Get(o.t.Context(), key)
 	o.must(err)
@@ -210,6 +232,8 @@ func (o *operator) keepAdding(key string) (stop func() int64) {
 			select {
 			case <-stopped:
 				total <- added
+				return
+			case <-o.t.Context().Done(): // the test has failed; a leaked goroutine would bury its message under a panic
 				return
 			case <-time.After(time.Millisecond):
 			}

@@ -101,7 +101,7 @@ func replicaStatuses(groups []shard.Status) []cluster.ReplicaStatus {
 			Group: s.Group, ReplicaID: s.ReplicaID, State: s.State, Term: s.Term, Commit: s.Commit, Applied: s.Applied,
 			SizeBytes: s.SizeBytes, Queued: s.Queued, SweepLag: s.SweepLag, Entries: s.Entries, Commands: s.Commands,
 			Checksum: s.Sum.Index, Diverged: s.Diverged, Caches: s.Caches, Busy: s.Busy, Halted: s.Halted,
-			Ahead: s.Ahead, Rewinding: s.Rewinding, Members: s.Members,
+			Starting: s.Starting, Ahead: s.Ahead, Rewinding: s.Rewinding, Members: s.Members,
 		}
 	}
 	return list

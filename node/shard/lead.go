@@ -286,7 +286,9 @@ type Status struct {
 	Frames    uint64   // frames in those entries
 	Commands  uint64   // commands in those frames
 	Time      fsm.Time // shard time
-	// Ahead is how far the leader's time is ahead of its wall clock. It is 0 on other replicas.
+	// Starting is true if the replica has won an election but does not serve yet. Its state may lack committed entries.
+	Starting bool `json:",omitempty"`
+	// Ahead is how far the leader's time is ahead of its wall clock. It is 0 on other replicas, and while Starting is true.
 	Ahead     time.Duration `json:",omitempty"`
 	Rewinding bool          `json:",omitempty"`
 	SizeBytes uint64
@@ -316,14 +318,18 @@ func (g *Group) Status() Status {
 	entries, frames, commands := g.stats.totals()
 	first, _ := g.cfg.Log.FirstIndex() // 0 if it is unknown
 	reads, writes := g.cfg.State.OpCounts()
+
+	state := r.State()
+	serving := g.IsLeader()
 	var ahead time.Duration
-	if g.IsLeader() {
+	if serving {
 		ahead = time.UnixMilli(int64(g.Now() - g.skipped())).Sub(g.cfg.Clock())
 	}
 
 	return Status{
-		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[r.State()], Leader: leader, Term: term,
-		Commit: r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
+		Group: g.cfg.Group, ReplicaID: g.cfg.ReplicaID, Members: g.Members(), State: stateNames[state], Leader: leader, Term: term,
+		Starting: state == raft.Leader && !serving,
+		Commit:   r.CommitIndex(), Applied: a.Index, Last: r.LastIndex(), Queued: queued, Time: a.Time, Ahead: ahead, Rewinding: a.Rewinding(), SizeBytes: size,
 		Entries: entries, Frames: frames, Commands: commands,
 		Sum: g.StateHash(), Diverged: g.checksummer.diverged.Load(), Caches: g.machine.CacheUsage(), Busy: g.BusyTime(), Halted: g.Halted(),
 		First: first, Reads: reads, Writes: writes, SweepLag: time.Duration(g.sweepLag(a.Time)) * time.Millisecond,

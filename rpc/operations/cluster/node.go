@@ -85,6 +85,8 @@ type ReplicaStatus struct {
 	Checksum, Diverged uint64
 	// Halted is nil unless the replica cannot apply an entry.
 	Halted *fsm.Fault
+	// Starting is true on a leader that does not serve yet. Ahead is then unknown.
+	Starting bool
 	// Ahead is shard time minus the node's clock, on a leader. Rewinding is true while shard time is being set back.
 	Ahead     time.Duration
 	Rewinding bool

@@ -39,6 +39,7 @@ type groupSurvey struct {
 	voters     int           // number of voters in the Raft configuration
 	live       int           // serving voters that every other node can reach; only these add fault tolerance
 	serving    int           // voters that are up to date, can write, and are reachable from the leader
+	starting   bool          // the leader does not serve yet, so ahead is unknown
 	ahead      time.Duration // shard time minus the clock of the leader's node
 	rewinding  bool
 }
@@ -112,6 +113,7 @@ func (s *survey) group(id uint32, wantVoters int, placed []catalog.Replica, repo
 		g.term = leaderStatus.Term
 		members = leaderStatus.Members
 		g.halted = leaderStatus.Halted != nil
+		g.starting = leaderStatus.Starting
 		g.ahead = leaderStatus.Ahead
 		g.rewinding = leaderStatus.Rewinding
 	}

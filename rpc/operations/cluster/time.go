@@ -81,13 +81,24 @@ func (s *survey) rewinds() []string {
 	return []string{"the time of " + groupNames(groups) + " is being set back: requests wait until that has finished"}
 }
 
+// unknownShardTimes names the groups whose leader has not applied the whole log yet. A reset would skip them as if their time
+// were right.
+func (s *survey) unknownShardTimes() []string {
+	groups := s.groupsWhere(func(g *groupSurvey) bool { return g.starting })
+	if len(groups) == 0 {
+		return nil
+	}
+	return []string{"the leader of " + groupNames(groups) + " does not serve yet: try again when it does"}
+}
+
 // checkResetTime returns the reason why shard time cannot be reset now, or nil.
 func (s *survey) checkResetTime() error {
 	if s.topology.Level() < fsm.HealthLevel {
 		return fmt.Errorf("%w: resetting shard time", fsm.ErrTooNew)
 	}
 
-	for _, reasons := range [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unfinishedRestore(), unfinishedSplits(s.topology)} {
+	obstacles := [][]string{s.wrongClocks(), s.lostMajorities(), s.elections(), s.unknownShardTimes(), s.unfinishedRestore(), unfinishedSplits(s.topology)}
+	for _, reasons := range obstacles {
 		if len(reasons) > 0 {
 			return fsm.Errorf(fsm.Conflict, "shard time cannot be reset now: %s", reasons[0])
 		}
