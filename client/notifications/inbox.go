@@ -17,6 +17,9 @@ type InboxItem struct {
 	Body      string
 	Read      bool
 	CreatedAt time.Time
+	// Link and Data are rendered from the template's [Content].
+	Link string
+	Data map[string]string
 }
 
 func inboxItemOf(item *notificationspb.InboxItem) *InboxItem {
@@ -27,6 +30,8 @@ func inboxItemOf(item *notificationspb.InboxItem) *InboxItem {
 		Body:      item.Body,
 		Read:      item.Read,
 		CreatedAt: conn.TimeOf(item.CreatedAt),
+		Link:      item.Link,
+		Data:      item.Data,
 	}
 }
 

@@ -40,17 +40,6 @@ const (
 	RouteFirst Route = "first" // stops at the first channel that succeeds
 )
 
-// Content has the texts for one language, in the syntax of package text/template.
-type Content struct {
-	// Language is a tag such as "de" or "pt-BR".
-	Language string
-	// Title is one line: the subject of a mail, or the title of a push message.
-	Title string
-	Body  string
-	// HTML is optional, and only for mail. Its variables are escaped.
-	HTML string
-}
-
 // Variant is one alternative of an A/B test.
 type Variant struct {
 	Name string
@@ -94,13 +83,6 @@ func (c TemplateConfig) request(id string) *notificationspb.Template {
 	return req
 }
 
-func contentMessages(content []Content) (messages []*notificationspb.Content) {
-	for _, c := range content {
-		messages = append(messages, &notificationspb.Content{Language: c.Language, Title: c.Title, Body: c.Body, Html: c.HTML})
-	}
-	return messages
-}
-
 func templateOf(t *notificationspb.Template) *Template {
 	config := TemplateConfig{
 		Category:      t.Category,
@@ -122,13 +104,6 @@ func templateOf(t *notificationspb.Template) *Template {
 		})
 	}
 	return &Template{ID: t.TemplateId, TemplateConfig: config, Version: t.Version}
-}
-
-func contentOf(messages []*notificationspb.Content) (content []Content) {
-	for _, m := range messages {
-		content = append(content, Content{Language: m.Language, Title: m.Title, Body: m.Body, HTML: m.Html})
-	}
-	return content
 }
 
 // PutTemplate creates or replaces a template, and returns it with the defaults filled in. If it cannot be rendered, the error is

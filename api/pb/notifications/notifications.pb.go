@@ -725,7 +725,18 @@ type PreviewDelivery struct {
 	Body    string                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	Html    string                 `protobuf:"bytes,5,opt,name=html,proto3" json:"html,omitempty"`
 	// Why the delivery would be skipped: opted_out, no_address, suppressed or no_provider. Frequency caps are not considered.
-	Skipped       string `protobuf:"bytes,6,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	Skipped string `protobuf:"bytes,6,opt,name=skipped,proto3" json:"skipped,omitempty"`
+	// For push, in_app and webhook.
+	Link string            `protobuf:"bytes,7,opt,name=link,proto3" json:"link,omitempty"`
+	Data map[string]string `protobuf:"bytes,8,rep,name=data,proto3" json:"data,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// For push.
+	Image string  `protobuf:"bytes,9,opt,name=image,proto3" json:"image,omitempty"`
+	Sound string  `protobuf:"bytes,10,opt,name=sound,proto3" json:"sound,omitempty"`
+	Badge *uint32 `protobuf:"varint,11,opt,name=badge,proto3,oneof" json:"badge,omitempty"`
+	// For email. from is empty if the provider's sender is used.
+	From          string            `protobuf:"bytes,12,opt,name=from,proto3" json:"from,omitempty"`
+	ReplyTo       string            `protobuf:"bytes,13,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
+	Headers       map[string]string `protobuf:"bytes,14,rep,name=headers,proto3" json:"headers,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -800,6 +811,62 @@ func (x *PreviewDelivery) GetSkipped() string {
 		return x.Skipped
 	}
 	return ""
+}
+
+func (x *PreviewDelivery) GetLink() string {
+	if x != nil {
+		return x.Link
+	}
+	return ""
+}
+
+func (x *PreviewDelivery) GetData() map[string]string {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *PreviewDelivery) GetImage() string {
+	if x != nil {
+		return x.Image
+	}
+	return ""
+}
+
+func (x *PreviewDelivery) GetSound() string {
+	if x != nil {
+		return x.Sound
+	}
+	return ""
+}
+
+func (x *PreviewDelivery) GetBadge() uint32 {
+	if x != nil && x.Badge != nil {
+		return *x.Badge
+	}
+	return 0
+}
+
+func (x *PreviewDelivery) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *PreviewDelivery) GetReplyTo() string {
+	if x != nil {
+		return x.ReplyTo
+	}
+	return ""
+}
+
+func (x *PreviewDelivery) GetHeaders() map[string]string {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
 }
 
 type NotificationJobRequest struct {
@@ -2660,13 +2727,17 @@ func (x *Inbox) GetNextPageToken() string {
 }
 
 type InboxItem struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	JobId         string                 `protobuf:"bytes,2,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
-	Title         string                 `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
-	Body          string                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
-	Read          bool                   `protobuf:"varint,5,opt,name=read,proto3" json:"read,omitempty"`
-	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Id        string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	JobId     string                 `protobuf:"bytes,2,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
+	Title     string                 `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
+	Body      string                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
+	Read      bool                   `protobuf:"varint,5,opt,name=read,proto3" json:"read,omitempty"`
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// What the item opens: a URL, a deep link or a path. It never has a scheme that runs code, such as javascript:.
+	Link string `protobuf:"bytes,10,opt,name=link,proto3" json:"link,omitempty"`
+	// The template's data.
+	Data          map[string]string `protobuf:"bytes,11,rep,name=data,proto3" json:"data,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2739,6 +2810,20 @@ func (x *InboxItem) GetRead() bool {
 func (x *InboxItem) GetCreatedAt() *timestamppb.Timestamp {
 	if x != nil {
 		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *InboxItem) GetLink() string {
+	if x != nil {
+		return x.Link
+	}
+	return ""
+}
+
+func (x *InboxItem) GetData() map[string]string {
+	if x != nil {
+		return x.Data
 	}
 	return nil
 }
@@ -3365,14 +3450,30 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"deliveries\x18\x01 \x03(\v2*.holdfast.notifications.v1.PreviewDeliveryR\n" +
 	"deliveries\x12\x18\n" +
 	"\avariant\x18\x02 \x01(\tR\avariant\x12\x1a\n" +
-	"\blanguage\x18\x03 \x01(\tR\blanguage\"\xb6\x01\n" +
+	"\blanguage\x18\x03 \x01(\tR\blanguage\"\xdc\x04\n" +
 	"\x0fPreviewDelivery\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x121\n" +
 	"\x06due_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05dueAt\x12\x14\n" +
 	"\x05title\x18\x03 \x01(\tR\x05title\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
 	"\x04html\x18\x05 \x01(\tR\x04html\x12\x18\n" +
-	"\askipped\x18\x06 \x01(\tR\askipped\"5\n" +
+	"\askipped\x18\x06 \x01(\tR\askipped\x12\x12\n" +
+	"\x04link\x18\a \x01(\tR\x04link\x12H\n" +
+	"\x04data\x18\b \x03(\v24.holdfast.notifications.v1.PreviewDelivery.DataEntryR\x04data\x12\x14\n" +
+	"\x05image\x18\t \x01(\tR\x05image\x12\x14\n" +
+	"\x05sound\x18\n" +
+	" \x01(\tR\x05sound\x12\x19\n" +
+	"\x05badge\x18\v \x01(\rH\x00R\x05badge\x88\x01\x01\x12\x12\n" +
+	"\x04from\x18\f \x01(\tR\x04from\x12\x19\n" +
+	"\breply_to\x18\r \x01(\tR\areplyTo\x12Q\n" +
+	"\aheaders\x18\x0e \x03(\v27.holdfast.notifications.v1.PreviewDelivery.HeadersEntryR\aheaders\x1a7\n" +
+	"\tDataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a:\n" +
+	"\fHeadersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\b\n" +
+	"\x06_badge\"5\n" +
 	"\x16NotificationJobRequest\x12\x1b\n" +
 	"\x06job_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05jobId\"\xa5\x03\n" +
 	"\tJobStatus\x12\x15\n" +
@@ -3533,7 +3634,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x05Inbox\x12:\n" +
 	"\x05items\x18\x01 \x03(\v2$.holdfast.notifications.v1.InboxItemR\x05items\x12\x16\n" +
 	"\x06unread\x18\x02 \x01(\rR\x06unread\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xab\x01\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xbc\x02\n" +
 	"\tInboxItem\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06job_id\x18\x02 \x01(\tR\x05jobId\x12\x14\n" +
@@ -3541,7 +3642,13 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
 	"\x04read\x18\x05 \x01(\bR\x04read\x129\n" +
 	"\n" +
-	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"\xef\x01\n" +
+	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x12\n" +
+	"\x04link\x18\n" +
+	" \x01(\tR\x04link\x12B\n" +
+	"\x04data\x18\v \x03(\v2..holdfast.notifications.v1.InboxItem.DataEntryR\x04data\x1a7\n" +
+	"\tDataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xef\x01\n" +
 	"\x0fMarkReadRequest\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\x10\n" +
@@ -3627,7 +3734,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3680,120 +3787,126 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	nil,                                // 48: holdfast.notifications.v1.SendRequest.UnreadableEntry
 	nil,                                // 49: holdfast.notifications.v1.UserSegment.CriteriaEntry
 	nil,                                // 50: holdfast.notifications.v1.UserSegment.UnreadableEntry
-	nil,                                // 51: holdfast.notifications.v1.Recipient.AttributesEntry
-	nil,                                // 52: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	(*structpb.Struct)(nil),            // 53: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 54: google.protobuf.Timestamp
-	(*Template)(nil),                   // 55: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 56: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 57: holdfast.notifications.v1.PreferenceSettings
-	(*webhooks.DeliveryStatus)(nil),    // 58: holdfast.webhooks.v1.DeliveryStatus
-	(*structpb.ListValue)(nil),         // 59: google.protobuf.ListValue
+	nil,                                // 51: holdfast.notifications.v1.PreviewDelivery.DataEntry
+	nil,                                // 52: holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	nil,                                // 53: holdfast.notifications.v1.Recipient.AttributesEntry
+	nil,                                // 54: holdfast.notifications.v1.InboxItem.DataEntry
+	nil,                                // 55: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	(*structpb.Struct)(nil),            // 56: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 57: google.protobuf.Timestamp
+	(*Template)(nil),                   // 58: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 59: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 60: holdfast.notifications.v1.PreferenceSettings
+	(*webhooks.DeliveryStatus)(nil),    // 61: holdfast.webhooks.v1.DeliveryStatus
+	(*structpb.ListValue)(nil),         // 62: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	53, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	54, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	56, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	57, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
 	48, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
-	54, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	57, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 4: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 5: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	53, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	54, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	56, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	57, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
 	49, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
 	50, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
 	3,  // 10: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	53, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	54, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	56, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	57, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 13: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	54, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
-	12, // 15: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	54, // 16: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	54, // 17: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
-	53, // 18: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
-	11, // 19: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	55, // 20: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
-	21, // 21: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
-	22, // 22: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
-	12, // 23: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	51, // 24: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
-	25, // 25: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
-	26, // 26: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
-	27, // 27: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	56, // 28: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
-	31, // 29: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
-	32, // 30: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	57, // 31: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
-	35, // 32: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
-	36, // 33: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	54, // 34: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	53, // 35: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
-	54, // 36: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	54, // 37: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
-	38, // 38: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	54, // 39: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	52, // 40: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	54, // 41: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	58, // 42: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
-	43, // 43: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	43, // 44: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	59, // 45: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 46: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 47: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 48: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 49: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 50: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 51: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 52: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	55, // 53: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 54: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 55: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 56: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 57: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 58: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 59: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 60: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 61: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 62: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 63: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 64: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 65: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 66: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 67: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	41, // 68: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
-	43, // 69: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	44, // 70: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	46, // 71: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 72: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 73: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 74: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 75: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 76: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 77: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 78: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	55, // 79: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	55, // 80: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 81: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 82: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 83: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 84: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 85: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 86: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 87: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 88: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 89: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 90: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 91: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 92: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 93: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	42, // 94: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	43, // 95: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	45, // 96: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 97: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	72, // [72:98] is the sub-list for method output_type
-	46, // [46:72] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	57, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	51, // 15: holdfast.notifications.v1.PreviewDelivery.data:type_name -> holdfast.notifications.v1.PreviewDelivery.DataEntry
+	52, // 16: holdfast.notifications.v1.PreviewDelivery.headers:type_name -> holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	12, // 17: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
+	57, // 18: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	57, // 19: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	56, // 20: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
+	11, // 21: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
+	58, // 22: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	21, // 23: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
+	22, // 24: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
+	12, // 25: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
+	53, // 26: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	25, // 27: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
+	26, // 28: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
+	27, // 29: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
+	59, // 30: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	31, // 31: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
+	32, // 32: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
+	60, // 33: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	35, // 34: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
+	36, // 35: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
+	57, // 36: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	56, // 37: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
+	57, // 38: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	57, // 39: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	38, // 40: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
+	57, // 41: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	54, // 42: holdfast.notifications.v1.InboxItem.data:type_name -> holdfast.notifications.v1.InboxItem.DataEntry
+	55, // 43: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	57, // 44: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	61, // 45: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	43, // 46: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	43, // 47: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	62, // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 49: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 50: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 51: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 52: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 53: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 54: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 55: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	58, // 56: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	16, // 57: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	16, // 58: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	17, // 59: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	19, // 60: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	23, // 61: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	24, // 62: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	25, // 63: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	28, // 64: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	29, // 65: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	24, // 66: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 67: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	24, // 68: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 69: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	39, // 70: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	41, // 71: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	43, // 72: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	44, // 73: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	46, // 74: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 75: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 76: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 77: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 78: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 79: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 80: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	0,  // 81: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	58, // 82: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	58, // 83: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 84: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	18, // 85: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	20, // 86: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	23, // 87: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	23, // 88: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 89: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 90: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	30, // 91: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	30, // 92: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	34, // 93: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 94: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	37, // 95: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	40, // 96: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	42, // 97: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	43, // 98: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	45, // 99: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 100: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	75, // [75:101] is the sub-list for method output_type
+	49, // [49:75] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }
@@ -3802,6 +3915,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 		return
 	}
 	file_holdfast_notifications_v1_template_proto_init()
+	file_holdfast_notifications_v1_notifications_proto_msgTypes[9].OneofWrappers = []any{}
 	file_holdfast_notifications_v1_notifications_proto_msgTypes[11].OneofWrappers = []any{}
 	file_holdfast_notifications_v1_notifications_proto_msgTypes[22].OneofWrappers = []any{}
 	file_holdfast_notifications_v1_notifications_proto_msgTypes[26].OneofWrappers = []any{}
@@ -3812,7 +3926,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   53,
+			NumMessages:   56,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -159,6 +159,10 @@ func (x *Template) GetVersion() string {
 }
 
 // Content has Go templates for one language.
+//
+// Translations and variants need to repeat only their texts. If link, data, or a field of push or email other than push.title and
+// push.body is empty, it is inherited from the first of these that sets it: the first entry of the same list, the template's
+// entry for the same language, and the template's first entry.
 type Content struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A language tag such as "de" or "pt-BR".
@@ -166,8 +170,18 @@ type Content struct {
 	// One line: the subject of a mail, or the title of a push message.
 	Title string `protobuf:"bytes,2,opt,name=title,proto3" json:"title,omitempty"`
 	Body  string `protobuf:"bytes,3,opt,name=body,proto3" json:"body,omitempty"`
-	// Optional, for mail. Variables are escaped.
-	Html          string `protobuf:"bytes,4,opt,name=html,proto3" json:"html,omitempty"`
+	// Optional, for mail. Variables are escaped. Everything else, including Outlook's conditional comments, is sent as written.
+	Html string `protobuf:"bytes,4,opt,name=html,proto3" json:"html,omitempty"`
+	// For push, in_app and webhook: what the message opens. A URL, an app's deep link or a path, of up to 2,048 bytes. Schemes that
+	// can run code or read files, such as javascript:, data: and file:, are rejected. This field and the following ones need feature
+	// level 18.
+	Link string `protobuf:"bytes,5,opt,name=link,proto3" json:"link,omitempty"`
+	// For push, in_app and webhook: up to 20 strings for the receiving app.
+	Data []*ContentField `protobuf:"bytes,6,rep,name=data,proto3" json:"data,omitempty"`
+	// The text of an SMS. The default is body.
+	Sms           string        `protobuf:"bytes,7,opt,name=sms,proto3" json:"sms,omitempty"`
+	Push          *PushContent  `protobuf:"bytes,8,opt,name=push,proto3" json:"push,omitempty"`
+	Email         *EmailContent `protobuf:"bytes,9,opt,name=email,proto3" json:"email,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -230,6 +244,243 @@ func (x *Content) GetHtml() string {
 	return ""
 }
 
+func (x *Content) GetLink() string {
+	if x != nil {
+		return x.Link
+	}
+	return ""
+}
+
+func (x *Content) GetData() []*ContentField {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *Content) GetSms() string {
+	if x != nil {
+		return x.Sms
+	}
+	return ""
+}
+
+func (x *Content) GetPush() *PushContent {
+	if x != nil {
+		return x.Push
+	}
+	return nil
+}
+
+func (x *Content) GetEmail() *EmailContent {
+	if x != nil {
+		return x.Email
+	}
+	return nil
+}
+
+// ContentField is an entry of a message's data, or a mail header.
+type ContentField struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 64 bytes. It is not a template.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// A Go template.
+	Value         string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ContentField) Reset() {
+	*x = ContentField{}
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ContentField) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ContentField) ProtoMessage() {}
+
+func (x *ContentField) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ContentField.ProtoReflect.Descriptor instead.
+func (*ContentField) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *ContentField) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ContentField) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
+// PushContent has the Go templates that only push messages use. A field that renders as empty is omitted from the message.
+type PushContent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// If set, title and body replace those of the Content.
+	Title string `protobuf:"bytes,1,opt,name=title,proto3" json:"title,omitempty"`
+	Body  string `protobuf:"bytes,2,opt,name=body,proto3" json:"body,omitempty"`
+	// The http or https URL of a picture.
+	Image string `protobuf:"bytes,3,opt,name=image,proto3" json:"image,omitempty"`
+	// "default", or the name of a sound file in the app.
+	Sound string `protobuf:"bytes,4,opt,name=sound,proto3" json:"sound,omitempty"`
+	// The number on the app's icon, such as "{{.unread}}". "0" removes it.
+	Badge         string `protobuf:"bytes,5,opt,name=badge,proto3" json:"badge,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PushContent) Reset() {
+	*x = PushContent{}
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PushContent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PushContent) ProtoMessage() {}
+
+func (x *PushContent) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PushContent.ProtoReflect.Descriptor instead.
+func (*PushContent) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *PushContent) GetTitle() string {
+	if x != nil {
+		return x.Title
+	}
+	return ""
+}
+
+func (x *PushContent) GetBody() string {
+	if x != nil {
+		return x.Body
+	}
+	return ""
+}
+
+func (x *PushContent) GetImage() string {
+	if x != nil {
+		return x.Image
+	}
+	return ""
+}
+
+func (x *PushContent) GetSound() string {
+	if x != nil {
+		return x.Sound
+	}
+	return ""
+}
+
+func (x *PushContent) GetBadge() string {
+	if x != nil {
+		return x.Badge
+	}
+	return ""
+}
+
+// EmailContent has the headers of a mail. A header that renders as empty is omitted.
+type EmailContent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The sender, such as "Billing <billing@example.com>". It is not a template. The default is the provider's from, which always
+	// remains the envelope sender. Using an address that is neither a provider's nor already in the template requires the role admin
+	// for the whole area.
+	From string `protobuf:"bytes,1,opt,name=from,proto3" json:"from,omitempty"`
+	// A Go template for one address.
+	ReplyTo string `protobuf:"bytes,2,opt,name=reply_to,json=replyTo,proto3" json:"reply_to,omitempty"`
+	// Up to 20 further headers. Those that Holdfast or the relay sets, and those that name recipients, are rejected.
+	Headers       []*ContentField `protobuf:"bytes,3,rep,name=headers,proto3" json:"headers,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EmailContent) Reset() {
+	*x = EmailContent{}
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EmailContent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EmailContent) ProtoMessage() {}
+
+func (x *EmailContent) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EmailContent.ProtoReflect.Descriptor instead.
+func (*EmailContent) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *EmailContent) GetFrom() string {
+	if x != nil {
+		return x.From
+	}
+	return ""
+}
+
+func (x *EmailContent) GetReplyTo() string {
+	if x != nil {
+		return x.ReplyTo
+	}
+	return ""
+}
+
+func (x *EmailContent) GetHeaders() []*ContentField {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
 type TemplateVariant struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -245,7 +496,7 @@ type TemplateVariant struct {
 
 func (x *TemplateVariant) Reset() {
 	*x = TemplateVariant{}
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[2]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -257,7 +508,7 @@ func (x *TemplateVariant) String() string {
 func (*TemplateVariant) ProtoMessage() {}
 
 func (x *TemplateVariant) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[2]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -270,7 +521,7 @@ func (x *TemplateVariant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TemplateVariant.ProtoReflect.Descriptor instead.
 func (*TemplateVariant) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{2}
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *TemplateVariant) GetName() string {
@@ -316,7 +567,7 @@ type Preference struct {
 
 func (x *Preference) Reset() {
 	*x = Preference{}
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[3]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -328,7 +579,7 @@ func (x *Preference) String() string {
 func (*Preference) ProtoMessage() {}
 
 func (x *Preference) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[3]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -341,7 +592,7 @@ func (x *Preference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Preference.ProtoReflect.Descriptor instead.
 func (*Preference) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Preference) GetCategory() string {
@@ -386,7 +637,7 @@ type PreferenceSettings struct {
 
 func (x *PreferenceSettings) Reset() {
 	*x = PreferenceSettings{}
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[4]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -398,7 +649,7 @@ func (x *PreferenceSettings) String() string {
 func (*PreferenceSettings) ProtoMessage() {}
 
 func (x *PreferenceSettings) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[4]
+	mi := &file_holdfast_notifications_v1_template_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -411,7 +662,7 @@ func (x *PreferenceSettings) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PreferenceSettings.ProtoReflect.Descriptor instead.
 func (*PreferenceSettings) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_notifications_v1_template_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *PreferenceSettings) GetQuietHoursStart() string {
@@ -453,12 +704,30 @@ const file_holdfast_notifications_v1_template_proto_rawDesc = "" +
 	"\acontent\x18\t \x03(\v2\".holdfast.notifications.v1.ContentR\acontent\x12F\n" +
 	"\bvariants\x18\n" +
 	" \x03(\v2*.holdfast.notifications.v1.TemplateVariantR\bvariants\x12\x1e\n" +
-	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\"i\n" +
+	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\"\xc7\x02\n" +
 	"\aContent\x12 \n" +
 	"\blanguage\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x14\n" +
 	"\x05title\x18\x02 \x01(\tR\x05title\x12\x12\n" +
 	"\x04body\x18\x03 \x01(\tR\x04body\x12\x12\n" +
-	"\x04html\x18\x04 \x01(\tR\x04html\"\xc2\x01\n" +
+	"\x04html\x18\x04 \x01(\tR\x04html\x12\x12\n" +
+	"\x04link\x18\x05 \x01(\tR\x04link\x12;\n" +
+	"\x04data\x18\x06 \x03(\v2'.holdfast.notifications.v1.ContentFieldR\x04data\x12\x10\n" +
+	"\x03sms\x18\a \x01(\tR\x03sms\x12:\n" +
+	"\x04push\x18\b \x01(\v2&.holdfast.notifications.v1.PushContentR\x04push\x12=\n" +
+	"\x05email\x18\t \x01(\v2'.holdfast.notifications.v1.EmailContentR\x05email\">\n" +
+	"\fContentField\x12\x18\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"y\n" +
+	"\vPushContent\x12\x14\n" +
+	"\x05title\x18\x01 \x01(\tR\x05title\x12\x12\n" +
+	"\x04body\x18\x02 \x01(\tR\x04body\x12\x14\n" +
+	"\x05image\x18\x03 \x01(\tR\x05image\x12\x14\n" +
+	"\x05sound\x18\x04 \x01(\tR\x05sound\x12\x14\n" +
+	"\x05badge\x18\x05 \x01(\tR\x05badge\"\x86\x01\n" +
+	"\fEmailContent\x12\x18\n" +
+	"\x04from\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04from\x12\x19\n" +
+	"\breply_to\x18\x02 \x01(\tR\areplyTo\x12A\n" +
+	"\aheaders\x18\x03 \x03(\v2'.holdfast.notifications.v1.ContentFieldR\aheaders\"\xc2\x01\n" +
 	"\x0fTemplateVariant\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12!\n" +
 	"\x06weight\x18\x02 \x01(\rB\x04\x88\xc3$\x01H\x00R\x06weight\x88\x01\x01\x12<\n" +
@@ -490,24 +759,31 @@ func file_holdfast_notifications_v1_template_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_template_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_template_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
+var file_holdfast_notifications_v1_template_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_holdfast_notifications_v1_template_proto_goTypes = []any{
 	(*Template)(nil),           // 0: holdfast.notifications.v1.Template
 	(*Content)(nil),            // 1: holdfast.notifications.v1.Content
-	(*TemplateVariant)(nil),    // 2: holdfast.notifications.v1.TemplateVariant
-	(*Preference)(nil),         // 3: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil), // 4: holdfast.notifications.v1.PreferenceSettings
+	(*ContentField)(nil),       // 2: holdfast.notifications.v1.ContentField
+	(*PushContent)(nil),        // 3: holdfast.notifications.v1.PushContent
+	(*EmailContent)(nil),       // 4: holdfast.notifications.v1.EmailContent
+	(*TemplateVariant)(nil),    // 5: holdfast.notifications.v1.TemplateVariant
+	(*Preference)(nil),         // 6: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil), // 7: holdfast.notifications.v1.PreferenceSettings
 }
 var file_holdfast_notifications_v1_template_proto_depIdxs = []int32{
 	1, // 0: holdfast.notifications.v1.Template.content:type_name -> holdfast.notifications.v1.Content
-	2, // 1: holdfast.notifications.v1.Template.variants:type_name -> holdfast.notifications.v1.TemplateVariant
-	1, // 2: holdfast.notifications.v1.TemplateVariant.content:type_name -> holdfast.notifications.v1.Content
-	4, // 3: holdfast.notifications.v1.Preference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
-	4, // [4:4] is the sub-list for method output_type
-	4, // [4:4] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	5, // 1: holdfast.notifications.v1.Template.variants:type_name -> holdfast.notifications.v1.TemplateVariant
+	2, // 2: holdfast.notifications.v1.Content.data:type_name -> holdfast.notifications.v1.ContentField
+	3, // 3: holdfast.notifications.v1.Content.push:type_name -> holdfast.notifications.v1.PushContent
+	4, // 4: holdfast.notifications.v1.Content.email:type_name -> holdfast.notifications.v1.EmailContent
+	2, // 5: holdfast.notifications.v1.EmailContent.headers:type_name -> holdfast.notifications.v1.ContentField
+	1, // 6: holdfast.notifications.v1.TemplateVariant.content:type_name -> holdfast.notifications.v1.Content
+	7, // 7: holdfast.notifications.v1.Preference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	8, // [8:8] is the sub-list for method output_type
+	8, // [8:8] is the sub-list for method input_type
+	8, // [8:8] is the sub-list for extension type_name
+	8, // [8:8] is the sub-list for extension extendee
+	0, // [0:8] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_template_proto_init() }
@@ -515,15 +791,15 @@ func file_holdfast_notifications_v1_template_proto_init() {
 	if File_holdfast_notifications_v1_template_proto != nil {
 		return
 	}
-	file_holdfast_notifications_v1_template_proto_msgTypes[2].OneofWrappers = []any{}
-	file_holdfast_notifications_v1_template_proto_msgTypes[3].OneofWrappers = []any{}
+	file_holdfast_notifications_v1_template_proto_msgTypes[5].OneofWrappers = []any{}
+	file_holdfast_notifications_v1_template_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_template_proto_rawDesc), len(file_holdfast_notifications_v1_template_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   5,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -52,6 +52,12 @@ func showItem(item *state.InboxEntry) *pb.InboxItem {
 	if len(item.Notifications) > 0 {
 		resp.JobId = hex.EncodeToString(machine.JobOf(item.Notifications[0]))
 	}
+
+	resp.Link = item.Link
+	resp.Data = make(map[string]string, len(item.Data))
+	for _, entry := range item.Data {
+		resp.Data[entry.Name] = entry.Value
+	}
 	return resp
 }
 

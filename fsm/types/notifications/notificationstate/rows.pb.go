@@ -1455,6 +1455,9 @@ type InboxEntry struct {
 	Body          string   `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	Read          bool     `protobuf:"varint,5,opt,name=read,proto3" json:"read,omitempty"`
 	CreatedAt     int64    `protobuf:"varint,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// From feature level 18 on. data is sorted by name.
+	Link          string       `protobuf:"bytes,10,opt,name=link,proto3" json:"link,omitempty"`
+	Data          []*Attribute `protobuf:"bytes,11,rep,name=data,proto3" json:"data,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1529,6 +1532,20 @@ func (x *InboxEntry) GetCreatedAt() int64 {
 		return x.CreatedAt
 	}
 	return 0
+}
+
+func (x *InboxEntry) GetLink() string {
+	if x != nil {
+		return x.Link
+	}
+	return ""
+}
+
+func (x *InboxEntry) GetData() []*Attribute {
+	if x != nil {
+		return x.Data
+	}
+	return nil
 }
 
 type Job struct {
@@ -2296,7 +2313,7 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
 	"\x06unread\x18\x03 \x01(\rR\x06unread\x12\x17\n" +
 	"\aread_to\x18\x04 \x01(\x04R\x06readTo\x12\x19\n" +
-	"\bsweep_at\x18\x05 \x01(\x03R\asweepAt\"\x9f\x01\n" +
+	"\bsweep_at\x18\x05 \x01(\x03R\asweepAt\"\xf1\x01\n" +
 	"\n" +
 	"InboxEntry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12$\n" +
@@ -2305,7 +2322,10 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
 	"\x04read\x18\x05 \x01(\bR\x04read\x12\x1d\n" +
 	"\n" +
-	"created_at\x18\x06 \x01(\x03R\tcreatedAt\"\x9c\x04\n" +
+	"created_at\x18\x06 \x01(\x03R\tcreatedAt\x12\x12\n" +
+	"\x04link\x18\n" +
+	" \x01(\tR\x04link\x12<\n" +
+	"\x04data\x18\v \x03(\v2(.holdfast.notificationstate.v1.AttributeR\x04data\"\x9c\x04\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12 \n" +
 	"\vfingerprint\x18\x02 \x01(\x06R\vfingerprint\x127\n" +
@@ -2434,16 +2454,17 @@ var file_holdfast_notificationstate_v1_rows_proto_depIdxs = []int32{
 	0,  // 8: holdfast.notificationstate.v1.Delivery.state:type_name -> holdfast.notificationstate.v1.State
 	1,  // 9: holdfast.notificationstate.v1.Delivery.engagement:type_name -> holdfast.notificationstate.v1.Engagement
 	15, // 10: holdfast.notificationstate.v1.History.series:type_name -> holdfast.notificationstate.v1.Series
-	8,  // 11: holdfast.notificationstate.v1.Job.plan:type_name -> holdfast.notificationstate.v1.Plan
-	19, // 12: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
-	21, // 13: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	20, // 14: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
-	24, // 15: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	5,  // 11: holdfast.notificationstate.v1.InboxEntry.data:type_name -> holdfast.notificationstate.v1.Attribute
+	8,  // 12: holdfast.notificationstate.v1.Job.plan:type_name -> holdfast.notificationstate.v1.Plan
+	19, // 13: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
+	21, // 14: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	20, // 15: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
+	24, // 16: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
+	17, // [17:17] is the sub-list for method output_type
+	17, // [17:17] is the sub-list for method input_type
+	17, // [17:17] is the sub-list for extension type_name
+	17, // [17:17] is the sub-list for extension extendee
+	0,  // [0:17] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notificationstate_v1_rows_proto_init() }
