@@ -1891,7 +1891,7 @@ type PushDevice struct {
 	DeviceId string                 `protobuf:"bytes,2,opt,name=device_id,json=deviceId,proto3" json:"device_id,omitempty"`
 	// "ios", "android" or "web".
 	Platform string `protobuf:"bytes,3,opt,name=platform,proto3" json:"platform,omitempty"`
-	// The name of a provider. The default is the first provider of the matching kind: apns for an ios token, fcm for other tokens,
+	// The name of a provider. The default is the oldest provider of the matching kind: apns for an ios token, fcm for other tokens,
 	// and webpush for a subscription.
 	Provider string `protobuf:"bytes,4,opt,name=provider,proto3" json:"provider,omitempty"`
 	// Exactly one of token and subscription.
@@ -3076,7 +3076,7 @@ type Provider struct {
 	// True if `key revoke --pause` has paused the provider. It gets no messages until it is stored again. This is
 	// separate from the circuit breaker. In a request, true keeps an existing pause if the URL is unchanged.
 	Paused bool `protobuf:"varint,9,opt,name=paused,proto3" json:"paused,omitempty"`
-	// Output only, for webhook: the outcome of the most recent request.
+	// Output only: the outcome of the most recent attempt, and whether the circuit breaker is open.
 	Delivery      *webhooks.DeliveryStatus `protobuf:"bytes,10,opt,name=delivery,proto3" json:"delivery,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3310,9 +3310,11 @@ func (x *ProviderRequest) GetName() string {
 type StoredProvider struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Without its secret.
-	Provider      *Provider `protobuf:"bytes,1,opt,name=provider,proto3" json:"provider,omitempty"`
-	SealedSecret  []byte    `protobuf:"bytes,2,opt,name=sealed_secret,json=sealedSecret,proto3" json:"sealed_secret,omitempty"`
-	Author        string    `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
+	Provider     *Provider `protobuf:"bytes,1,opt,name=provider,proto3" json:"provider,omitempty"`
+	SealedSecret []byte    `protobuf:"bytes,2,opt,name=sealed_secret,json=sealedSecret,proto3" json:"sealed_secret,omitempty"`
+	Author       string    `protobuf:"bytes,3,opt,name=author,proto3" json:"author,omitempty"`
+	// Orders the providers by creation. It is 0 if the provider was created before feature level 18.
+	Sequence      uint64 `protobuf:"varint,4,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3366,6 +3368,13 @@ func (x *StoredProvider) GetAuthor() string {
 		return x.Author
 	}
 	return ""
+}
+
+func (x *StoredProvider) GetSequence() uint64 {
+	if x != nil {
+		return x.Sequence
+	}
+	return 0
 }
 
 var File_holdfast_notifications_v1_notifications_proto protoreflect.FileDescriptor
@@ -3687,11 +3696,12 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x15ListProvidersResponse\x12A\n" +
 	"\tproviders\x18\x01 \x03(\v2#.holdfast.notifications.v1.ProviderR\tproviders\"+\n" +
 	"\x0fProviderRequest\x12\x18\n" +
-	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\x8e\x01\n" +
+	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\"\xaa\x01\n" +
 	"\x0eStoredProvider\x12?\n" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
-	"\x06author\x18\x03 \x01(\tR\x06author2\x80\x1e\n" +
+	"\x06author\x18\x03 \x01(\tR\x06author\x12\x1a\n" +
+	"\bsequence\x18\x04 \x01(\x04R\bsequence2\x80\x1e\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +

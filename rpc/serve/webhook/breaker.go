@@ -30,9 +30,9 @@ type Breaker struct {
 // IsOpen reports whether the breaker restricts requests, which includes the half-open state.
 func (b *Breaker) IsOpen() bool { return b.openings > 0 || time.Now().Before(b.heldUntil) }
 
-// Admit returns 0 if a request may be sent now, and otherwise how long to wait before asking again. An urgent request may be a probe
+// Wait returns 0 if a request may be sent now, and otherwise how long to wait before asking again. An urgent request may be a probe
 // before the backoff has passed, so that old messages that always fail cannot keep the breaker open for new ones.
-func (b *Breaker) Admit(isUrgent bool) time.Duration {
+func (b *Breaker) Wait(isUrgent bool) time.Duration {
 	if !b.IsOpen() {
 		return 0
 	}
@@ -49,8 +49,25 @@ func (b *Breaker) Admit(isUrgent bool) time.Duration {
 	if time.Since(b.probedAt) < requestTimeout {
 		return probeInterval
 	}
-	b.probedAt = time.Now()
 	return 0
+}
+
+// Admit is like Wait, but if it returns 0 for a half-open breaker, the caller's request is the probe.
+func (b *Breaker) Admit(isUrgent bool) time.Duration {
+	wait := b.Wait(isUrgent)
+	if wait == 0 && b.IsOpen() {
+		b.probedAt = time.Now()
+	}
+	return wait
+}
+
+// CancelProbe lets another request be the probe, because the admitted one was not sent.
+func (b *Breaker) CancelProbe() { b.probedAt = time.Time{} }
+
+// Trip records a failure that opens the breaker at once.
+func (b *Breaker) Trip() {
+	b.failures = max(b.failures, failureThreshold)
+	b.Failure(0)
 }
 
 // Success closes the breaker. A Retry-After stays in force, because the successful request may have been sent before it arrived.

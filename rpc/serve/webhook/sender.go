@@ -75,6 +75,18 @@ type attempt struct {
 	State, Error string
 }
 
+func newAttempt(begun time.Time, err error, isBreakerOpen bool) attempt {
+	if err == nil {
+		return attempt{At: begun, State: "ok"}
+	}
+
+	failed := attempt{At: begun, State: "failing", Error: strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")}
+	if isBreakerOpen {
+		failed.State = "circuit_open"
+	}
+	return failed
+}
+
 // NewSender returns the sender of the named data type. Its idle connections are closed with env.Table.
 func NewSender(env serve.Env, dataType string) *Sender {
 	s := &Sender{
@@ -114,7 +126,7 @@ func (s *Sender) Admit(e Endpoint, isUrgent bool) time.Duration {
 // an error unless a status of 2xx arrives within 15 seconds. Errors contain neither the path of the URL nor the body of the response.
 func (s *Sender) Send(ctx context.Context, e Endpoint, m Message) (Response, error) {
 	begun := time.Now()
-	resp, err := s.post(ctx, e, m)
+	resp, err := s.Post(ctx, e, m)
 	if err == nil && resp.Status/100 != 2 {
 		err = fmt.Errorf("the receiver responded with status %d", resp.Status)
 	}
@@ -125,7 +137,9 @@ func (s *Sender) Send(ctx context.Context, e Endpoint, m Message) (Response, err
 	return resp, err
 }
 
-func (s *Sender) post(ctx context.Context, e Endpoint, m Message) (Response, error) {
+// Post signs and sends a message, and returns the response regardless of its status. It records nothing, so it is for callers that
+// have their own Breaker and call SetStatus.
+func (s *Sender) Post(ctx context.Context, e Endpoint, m Message) (Response, error) {
 	now := strconv.FormatInt(time.Now().Unix(), 10)
 	header := http.Header{"Content-Type": {cmp.Or(m.ContentType, "application/json")}, "Webhook-Id": {m.ID}, "Webhook-Timestamp": {now}}
 
@@ -153,21 +167,19 @@ func (s *Sender) record(e Endpoint, begun time.Time, resp Response, err error) {
 		state.breaker.Success()
 	}
 
-	state.last = attempt{At: begun, State: "ok"}
-	if err == nil {
-		return
-	}
-
-	state.last.Error = strings.ToValidUTF8(fmt.Sprintf("%.200s", err), "?")
-	state.last.State = "failing"
-	if state.breaker.IsOpen() {
-		state.last.State = "circuit_open"
-	}
-
-	if time.Since(state.loggedAt) >= logInterval {
+	state.last = newAttempt(begun, err, state.breaker.IsOpen())
+	if err != nil && time.Since(state.loggedAt) >= logInterval {
 		state.loggedAt = time.Now()
 		s.log.Warn("cannot deliver to a webhook", "webhook", e.Name, "error", state.last.Error)
 	}
+}
+
+// SetStatus sets the delivery status of an endpoint after an attempt that did not go through Send. err is nil for a success, and must
+// not contain user data.
+func (s *Sender) SetStatus(e Endpoint, begun time.Time, err error, isBreakerOpen bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.stateOf(e).last = newAttempt(begun, err, isBreakerOpen)
 }
 
 func (s *Sender) reportAttempts([]byte) ([]byte, error) {

@@ -126,7 +126,7 @@ func (s *service) checkProviderOf(ctx context.Context, d *state.Device) error {
 	switch {
 	case s.providers.ForDevice(d) != nil:
 		if d.Provider == "" && len(ofKind) > 1 {
-			serve.Warnf(ctx, "there are several providers of the kind %s, and the device uses only the first: set provider", kind)
+			serve.Warnf(ctx, "there are several providers of the kind %s, and the device uses only the oldest: set provider", kind)
 		}
 	case named != nil && named.Config.Kind != kind:
 		return serve.Invalidf("the provider %q has the kind %s, which cannot reach this device", d.Provider, named.Config.Kind)

@@ -57,9 +57,9 @@ func TestFailingProviderOpensBreakerAndFailsOver(t *testing.T) {
 			n.settle()
 			first.defaultReply.Store(&resp)
 
-			for range 10 {
-				n.send("hook", "ann", "x")
-				n.advance(100 * time.Millisecond)
+			for _, user := range numberedUsers(0, 10) {
+				n.send("hook", user, "x")
+				n.advance(50 * time.Millisecond)
 			}
 
 			n.want(fmt.Sprint("requests after status ", resp.status), []int{first.count(), second.count()}, []int{tries, 10})
@@ -67,7 +67,7 @@ func TestFailingProviderOpensBreakerAndFailsOver(t *testing.T) {
 			n.advance(time.Minute)
 			n.send("hook", "ann", "x")
 			n.settle()
-			n.want("requests to the first provider after its pause", first.count(), tries+1)
+			n.want("requests to the first provider after the backoff", first.count(), tries+1)
 		})
 	}
 }
@@ -209,7 +209,7 @@ func TestWebhookForbiddenStatusDoesNotOpenBreaker(t *testing.T) {
 		n.webhook("a", "").replies.add(reply{status: 403})
 		for _, user := range []string{"ann", "bob"} {
 			n.send("hook", user, "x")
-			n.settle()
+			n.settleRejection()
 		}
 
 		n.wantStates("ann", "webhook failed refused")
@@ -253,7 +253,7 @@ func TestVoiceCallIsMadeIfNumberCannotReceiveSMS(t *testing.T) {
 		n.template("alarm", `"channels": ["sms", "voice"], "priority": 5`)
 		twilio.replies.add(reply{status: 400, body: `{"code": 21614}`})
 		n.send("alarm", "ann", "x")
-		n.settle()
+		n.settleRejection()
 		n.wantStates("ann", "sms failed gone", "voice sent")
 	})
 }

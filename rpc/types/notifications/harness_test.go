@@ -84,6 +84,9 @@ func (*node) advance(d time.Duration) {
 // settle advances time far enough for the sender to process everything that is due.
 func (n *node) settle() { n.advance(500 * time.Millisecond) }
 
+// settleRejection is like settle, and also waits until a provider's permanent error is confirmed.
+func (n *node) settleRejection() { n.advance(2500 * time.Millisecond) }
+
 // advanceTo advances virtual time to an RFC 3339 timestamp.
 func (n *node) advanceTo(moment string) {
 	at, err := time.Parse(time.RFC3339, moment)

@@ -130,9 +130,9 @@ func TestSMTPRepliesAreClassified(t *testing.T) {
 	}{
 		"no such user":    {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "", 0},
 		"null MX":         {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "", 0},
-		"mailbox full":    {nil, smtpError(552, smtp.EnhancedCode{5, 2, 2}, "full"), "email failed refused", kept, 0},
+		"mailbox full":    {nil, smtpError(552, smtp.EnhancedCode{5, 2, 2}, "full"), "email sent", kept, 1},
 		"greylisted":      {nil, smtpError(450, smtp.EnhancedCode{4, 2, 0}, "later"), "email sent", kept, 1},
-		"unknown sender":  {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "Sender address rejected"), "email sent", kept, 1},
+		"unknown sender":  {nil, smtpError(550, smtp.EnhancedCode{5, 1, 7}, "Sender address rejected"), "email sent", kept, 1},
 		"no relaying":     {nil, smtpError(554, smtp.EnhancedCode{5, 7, 1}, "Relay access denied"), "email sent", kept, 1},
 		"sender rejected": {smtpError(553, smtp.EnhancedCode{5, 1, 8}, "not yours"), nil, "email sent", kept, 1},
 	} {
@@ -142,7 +142,7 @@ func TestSMTPRepliesAreClassified(t *testing.T) {
 				relay.onMail.add(c.onMail)
 				relay.onRcpt.add(c.onRcpt)
 				n.send("mail", "ann", "x")
-				n.settle()
+				n.settleRejection()
 				n.wantStates("ann", c.state)
 				n.want("mails by the second relay", len(second.mails.all()), c.secondRelayMails)
 				n.want("the address", n.call("GET", "/users/ann/profile", "")["email"], c.address)

@@ -33,7 +33,7 @@ func TestAPNsGoneRemovesTokenOnlyIfRegisteredBeforeTimestamp(t *testing.T) {
 			n.device("ann", "phone", "ios", "AB12")
 			apple.replies.add(reply{status: 410, body: fmt.Sprintf(`{"reason": "Unregistered", "timestamp": %d}`, time.Now().Add(-registered).UnixMilli())})
 			n.send("push", "ann", "x")
-			n.settle()
+			n.settleRejection()
 			n.wantStates("ann", "push failed gone")
 			n.want(fmt.Sprint("devices that were registered ", registered, " after the timestamp"), n.devices("ann"), wantDevices)
 		})
@@ -68,10 +68,9 @@ func TestFCMRemovesDeviceOnlyOnTokenErrors(t *testing.T) {
 		wantDevices int
 	}{
 		{reply{status: 400, body: violation("message.data[0].value")}, 1},
-		{reply{status: 404, body: "no such project"}, 1},
 		{reply{status: 400, body: violation("message.token")}, 0},
 		{reply{status: 404, body: `{"error": {"details": [{"errorCode": "UNREGISTERED"}]}}`}, 0},
-		{reply{status: 403, body: `{"error": {"details": [{"errorCode": "SENDER_ID_MISMATCH"}]}}`}, 0},
+		{reply{status: 403, body: `{"error": {"details": [{"errorCode": "SENDER_ID_MISMATCH"}]}}`}, 1},
 	} {
 		withNode(t, func(n *node) {
 			google := n.fcm()
@@ -241,7 +240,7 @@ func TestEscalationSkipsChannelsThatCannotSend(t *testing.T) {
 		n.settle()
 		n.wantStates("ann", "push skipped no_address", "webhook sending", "voice pending escalation")
 		n.advance(time.Minute)
-		n.want("the call", twilio.requests.take().form().Get("Twiml"), "<Response><Say>&lt;fire&gt; &amp; smoke</Say></Response>")
+		n.want("the call", twilio.requests.take().form().Get("Twiml"), `<Response><Say language="en-US">&lt;fire&gt; &amp; smoke</Say></Response>`)
 	})
 }
 

@@ -114,14 +114,17 @@ func classifyAPNs(resp webhook.Response, result *Result) {
 	_ = json.Unmarshal(resp.Body, &body) // if the body has no reason, the HTTP status determines the outcome
 	result.appendDetail(body.Reason)
 
-	switch result.Outcome = outcomeForStatus(resp.Status); {
-	case resp.Status == http.StatusGone && body.Timestamp != 0:
-		result.Outcome, result.GoneSince = Gone, time.UnixMilli(body.Timestamp)
-	case resp.Status == http.StatusGone, body.Reason == "BadDeviceToken":
+	// BadDeviceToken and DeviceTokenNotForTopic stay Rejected: a valid token gets them if the environment or the bundle id is wrong.
+	isTokenInactive := body.Reason == "Unregistered" || body.Reason == "ExpiredToken"
+	switch {
+	case resp.Status == http.StatusGone && isTokenInactive:
 		result.Outcome = Gone
+		if body.Timestamp != 0 {
+			result.GoneSince = time.UnixMilli(body.Timestamp)
+		}
 	case body.Reason == "TooManyRequests": // APNs throttles per device token
-		result.AddressSpecific = true
-	case body.Reason == "DeviceTokenNotForTopic", body.Reason == "TopicDisallowed", body.Reason == "BadTopic":
-		result.Outcome = Declined
+		result.Scope = ScopeAddress
+	case resp.Status == http.StatusNotFound, body.Reason == "TopicDisallowed", body.Reason == "BadTopic": // the URL or the bundle id is wrong
+		result.Outcome = Retry
 	}
 }

@@ -47,6 +47,8 @@ type Message struct {
 	Title, Body string
 	HTML        string
 	Language    string
+	// UserLanguage is the language in the recipient's profile, which may have a region that Language lacks.
+	UserLanguage string
 	// Address is an e-mail address, a phone number, a device's push token or the endpoint of a Web Push subscription.
 	Address string
 	// PublicKey and Auth are the encryption keys of a Web Push subscription.
@@ -67,18 +69,36 @@ const (
 	Unknown
 	// Denied means that the provider rejected the credentials.
 	Denied
-	// Declined means that this provider will not accept the message, but another provider may.
-	Declined
-	// Rejected means that the message can never be sent.
+	// Rejected means that the provider reported a permanent error. The cause may be the message, or the provider's settings or quota.
+	// One response cannot tell which, so the caller must compare it with the outcomes for other recipients.
 	Rejected
-	// Gone means that the address no longer exists.
+	// Gone is like Rejected, and the provider claims that the address no longer exists. A response that a wrong setting is known to
+	// cause is never Gone.
 	Gone
 )
 
+// IsPermanent reports whether the outcome is an error that the provider calls permanent.
+func (o Outcome) IsPermanent() bool { return o == Rejected || o == Gone }
+
 // String returns the label of the outcome in metrics.
 func (o Outcome) String() string {
-	return [...]string{"", "sent", "retry", "unknown", "denied", "declined", "refused", "gone"}[o]
+	return [...]string{"", "sent", "retry", "unknown", "denied", "refused", "gone"}[o]
 }
+
+// Scope is what a failure is known to affect. It determines how the failure counts toward the circuit breaker.
+type Scope int
+
+// The scopes.
+const (
+	// ScopeUnknown means that the failure may affect one recipient or all of them.
+	ScopeUnknown Scope = iota
+	// ScopeAddress is like ScopeUnknown, but the provider's Retry-After applies only to this address.
+	ScopeAddress
+	// ScopeProvider means that the attempt failed before the provider saw the recipient, for example while connecting.
+	ScopeProvider
+	// ScopeLocal means that this node did not send the message, so the failure says nothing about the provider.
+	ScopeLocal
+)
 
 // Result describes an attempt.
 type Result struct {
@@ -87,8 +107,10 @@ type Result struct {
 	Detail string
 	// RetryAfter is the backoff that the provider asked for, or 0.
 	RetryAfter time.Duration
-	// AddressSpecific is true if the failure is specific to this address. Such a failure does not count toward the circuit breaker.
-	AddressSpecific bool
+	// Code is the HTTP status or the SMTP reply code, or 0 if there was none.
+	Code int
+	// Scope is what a failure is known to affect.
+	Scope Scope
 	// GoneSince is when the address ceased to exist, if that is known.
 	GoneSince time.Time
 }
@@ -101,9 +123,15 @@ func resultf(o Outcome, format string, args ...any) Result {
 	return Result{Outcome: o, Detail: strings.ToValidUTF8(detail[:min(len(detail), maxDetailBytes)], "")}
 }
 
+// withScope returns a copy of r with the given scope.
+func (r Result) withScope(scope Scope) Result {
+	r.Scope = scope
+	return r
+}
+
 // expiredResult returns the result for a message that expired during its attempt, before it was sent.
 func expiredResult() Result {
-	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", AddressSpecific: true}
+	return Result{Outcome: Retry, Detail: "it expired before the provider was ready", Scope: ScopeLocal}
 }
 
 // Transport sends messages through one provider. It is safe for concurrent use.

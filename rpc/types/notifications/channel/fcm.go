@@ -134,11 +134,11 @@ func (t *fcm) Send(ctx context.Context, m *Message) Result {
 // send makes one request with an access token other than rejected. It also returns the token that it used, or "" if it got none.
 func (t *fcm) send(ctx context.Context, m *Message, rejected string) (_ Result, token string) {
 	token, err := t.accessToken(ctx, rejected)
-	if resp, ok := errors.AsType[*oauth2.RetrieveError](err); ok && outcomeForStatus(resp.Response.StatusCode) != Retry {
-		return resultf(Denied, "no access token for the service account: status %d", resp.Response.StatusCode), ""
+	if failure, ok := errors.AsType[*oauth2.RetrieveError](err); ok && !webhook.IsTemporary(failure.Response.StatusCode) {
+		return resultf(Denied, "no access token for the service account: status %d %s", failure.Response.StatusCode, failure.Body), ""
 	}
 	if err != nil {
-		return resultf(Retry, "cannot get an access token: %v", err), ""
+		return resultf(Retry, "cannot get an access token: %v", err).withScope(ScopeProvider), ""
 	}
 
 	id := hex.EncodeToString(m.ID[:])
@@ -172,19 +172,21 @@ func classifyFCM(resp webhook.Response, result *Result) {
 
 	_ = json.Unmarshal(resp.Body, &body) // if the body has no details, the HTTP status determines the outcome
 	result.appendDetail(body.Error.Message)
-	if result.Outcome = outcomeForStatus(resp.Status); resp.Status == http.StatusNotFound {
-		result.Outcome = Declined // the project or the URL is wrong
+	if resp.Status == http.StatusNotFound { // unless the details name the token, the project or the URL is wrong
+		result.Outcome = Retry
 	}
 
 	for _, d := range body.Error.Details {
 		badToken := slices.ContainsFunc(d.FieldViolations, func(v struct{ Field string }) bool { return v.Field == "message.token" })
 		switch {
-		case d.ErrorCode == "UNREGISTERED", d.ErrorCode == "SENDER_ID_MISMATCH", badToken && resp.Status == http.StatusBadRequest:
+		case d.ErrorCode == "UNREGISTERED", badToken && resp.Status == http.StatusBadRequest:
 			result.Outcome = Gone
 			return
+		case d.ErrorCode == "SENDER_ID_MISMATCH": // the token is valid, but for another project
+			result.Outcome = Rejected
 		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's APNs credentials are invalid; Android devices are not affected
 			result.Outcome = Retry
-			result.AddressSpecific = true
+			result.Scope = ScopeAddress
 		}
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"net/http"
 	"strings"
 	"time"
@@ -18,8 +19,8 @@ type httpTransport struct{ client *webhook.Client }
 // Close implements Transport.
 func (p httpTransport) Close() { p.client.Close() }
 
-// post sends a request. For a non-2xx response, it fills in the Result's Detail and RetryAfter, and then calls classify to set its
-// Outcome.
+// post sends a request. For a non-2xx response, it derives a Result from the status and the header, and then calls classify to refine
+// it.
 func (p httpTransport) post(ctx context.Context, m *Message, target string, header http.Header, body []byte, classify func(webhook.Response, *Result)) Result {
 	if !time.Now().Before(m.Expires) {
 		return expiredResult()
@@ -35,14 +36,19 @@ func resultOf(resp webhook.Response, err error, classify func(webhook.Response, 
 	case resp.Status == 0 && resp.Sent:
 		return resultf(Unknown, "no response: %v", err)
 	case resp.Status == 0:
-		return resultf(Retry, "cannot connect: %v", err)
+		return resultf(Retry, "cannot connect: %v", err).withScope(ScopeProvider)
 	case resp.Status/100 == 2:
 		return Result{Outcome: Sent}
 	}
 
-	result := resultf(0, "status %d", resp.Status)
-	result.RetryAfter = resp.RetryAfter()
+	statusText := fmt.Sprint("status ", resp.Status)
+	result := Result{Outcome: outcomeForStatus(resp.Status), Detail: statusText, Code: resp.Status, RetryAfter: resp.RetryAfter()}
 	classify(resp, &result)
+
+	// The body is not in the provider's documented format, or the provider has none.
+	if result.Detail == statusText {
+		result.appendDetail(string(resp.Body))
+	}
 	return result
 }
 
@@ -54,7 +60,7 @@ func outcomeForStatus(status int) Outcome {
 	switch {
 	case status == http.StatusUnauthorized, status == http.StatusForbidden:
 		return Denied
-	case webhook.IsTemporary(status):
+	case webhook.IsTemporary(status), status < http.StatusBadRequest: // a redirect means that the URL is wrong
 		return Retry
 	}
 	return Rejected

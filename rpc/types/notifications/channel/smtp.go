@@ -122,12 +122,12 @@ func (*relay) Fits(*Message) bool { return true }
 func (t *relay) Send(ctx context.Context, m *Message) Result {
 	to, err := MailAddress(m.Address)
 	if err != nil {
-		return resultf(Rejected, "the address: %v", err)
+		return resultf(Rejected, "the address: %v", err).withScope(ScopeLocal)
 	}
 
 	text, err := compose(t.from, to, m)
 	if err != nil {
-		return resultf(Rejected, "compose the mail: %v", err)
+		return resultf(Rejected, "compose the mail: %v", err).withScope(ScopeLocal)
 	}
 
 	if s := t.takeIdle(); s != nil {
@@ -138,7 +138,7 @@ func (t *relay) Send(ctx context.Context, m *Message) Result {
 
 	s, failure := t.connect(ctx)
 	if s == nil {
-		return failure
+		return failure.withScope(ScopeProvider)
 	}
 
 	result, _ := t.transfer(ctx, s, to, text, m.Expires)
@@ -224,13 +224,14 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 
 	isASCII := !strings.ContainsFunc(t.from.Address+to, func(r rune) bool { return r >= utf8.RuneSelf })
 	if offered, _ := s.client.Extension("SMTPUTF8"); !offered && !isASCII {
-		return resultf(Declined, "the address needs SMTPUTF8, which the relay does not offer"), false
+		return resultf(Rejected, "the address needs SMTPUTF8, which the relay does not offer").withScope(ScopeLocal), false
 	}
 
 	s.client.SkipSMTPUTF8(isASCII) // otherwise the relay could not forward the mail to a server without SMTPUTF8
 	if err := s.client.Mail("<" + t.from.Address + ">"); err != nil {
-		code, _ := replyOf(err)
-		return failure("MAIL FROM", err, Declined), code < 500
+		// The relay has not seen the recipient or the message, so even a permanent error is about the account or the sender.
+		rejection := failure("MAIL FROM", err, Retry)
+		return rejection, rejection.Code < 500
 	}
 
 	if err := s.client.Rcpt("<" + to + ">"); err != nil {
@@ -270,41 +271,34 @@ func replyOf(err error) (code int, text string) {
 
 // failure classifies the error of an SMTP command. permanent is the default outcome for a 5xx reply.
 func failure(command string, err error, permanent Outcome) Result {
-	const authRequired = 530
-	switch code, text := replyOf(err); {
-	case code == 0:
+	code, text := replyOf(err)
+	if code == 0 {
 		return resultf(Retry, "%s: %v", command, err)
-	case code == authRequired:
-		return resultf(Denied, "%s: %d %s", command, code, text)
-	case code >= 500 && relayRejection.MatchString(text):
-		return resultf(Declined, "%s: %d %s", command, code, text)
-	case code >= 500:
-		return resultf(permanent, "%s: %d %s", command, code, text)
-	default:
-		result := resultf(Retry, "%s: %d %s", command, code, text)
-		result.AddressSpecific = strings.HasPrefix(text, "4.2.") // 4.2.x codes concern only the recipient's mailbox (RFC 3463)
-		return result
 	}
+
+	const authRequired = 530
+	result := resultf(permanent, "%s: %d %s", command, code, text)
+	result.Code = code
+	switch {
+	case code == authRequired:
+		result.Outcome = Denied
+	case code < 500, relayFault.MatchString(text):
+		result.Outcome = Retry
+	}
+	return result
 }
 
-// relayRejection matches rejections caused by a relay's own policies or limits. Another relay may accept the mail.
-var relayRejection = regexp.MustCompile(`(?i)^5\.7\.|^5\.4\.5\b|\b(sender|relay(ing)?|not verified|quota|limit)\b`)
+// relayFault matches the enhanced status codes that are about the relay or the account, and not about a message: a bad sender address,
+// a system that accepts no mail, and congestion, which is how relays report an exceeded quota (RFC 3463).
+var relayFault = regexp.MustCompile(`^5\.(1\.7|1\.8|3\.2|4\.5)\b`)
 
 // noMailbox matches the enhanced status codes for an address that does not exist (RFC 3463, RFC 7505).
 var noMailbox = regexp.MustCompile(`^5\.1\.(1|6|10)\b`)
 
-// senderRejection matches Postfix's reply for a rejected sender address. Postfix delays that reply until RCPT TO, where it could be
-// mistaken for an unknown recipient.
-var senderRejection = regexp.MustCompile(`(?i)\bsender (address|verify)\b`)
-
 // recipientFailure classifies the error of RCPT TO.
 func recipientFailure(err error) Result {
-	const shuttingDown = 421
 	result := failure("RCPT TO", err, Rejected)
-	switch code, text := replyOf(err); {
-	case result.Outcome == Retry:
-		result.AddressSpecific = code != 0 && code != shuttingDown
-	case code >= 500 && noMailbox.MatchString(text) && !senderRejection.MatchString(text):
+	if _, text := replyOf(err); result.Outcome == Rejected && noMailbox.MatchString(text) {
 		result.Outcome = Gone
 	}
 	return result

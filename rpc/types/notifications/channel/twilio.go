@@ -62,8 +62,8 @@ func textOf(m *Message) string {
 
 	var twiML strings.Builder
 	twiML.WriteString("<Response><Say")
-	if strings.Contains(m.Language, "-") { // Twilio's voices need a region
-		twiML.WriteString(` language="` + m.Language + `"`)
+	if locale := voiceLocale(m.Language, m.UserLanguage); locale != "" {
+		twiML.WriteString(` language="` + locale + `"`)
 	}
 
 	twiML.WriteString(">")
@@ -106,13 +106,16 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 		result.appendDetail(strconv.Itoa(body.Code) + " " + body.Message)
 	}
 
-	switch result.Outcome = outcomeForStatus(resp.Status); {
+	const serviceUnavailable = 20503 // Twilio did not process the request
+	switch {
+	case body.Code == serviceUnavailable:
+		result.Outcome = Retry
 	case resp.Status >= http.StatusInternalServerError: // the message may have been sent, and Twilio has no idempotency keys
 		result.Outcome = Unknown
 	case IsGoneCode(strconv.Itoa(body.Code)):
 		result.Outcome = Gone
-	case result.Outcome == Rejected: // most other errors concern the Twilio account or the sending number
-		result.Outcome = Declined
+	case resp.Status == http.StatusNotFound: // the URL or the account is wrong
+		result.Outcome = Retry
 	}
 }
 

@@ -37,7 +37,7 @@ func (*webhookTransport) Close() {}
 // Fits implements Transport.
 func (*webhookTransport) Fits(*Message) bool { return true }
 
-// Send implements Transport. It does not call Sender.Admit, because the provider's circuit breaker has admitted the message.
+// Send implements Transport.
 func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 	if !time.Now().Before(m.Expires) {
 		return expiredResult()
@@ -50,12 +50,10 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 		Body   string `json:"body"`
 	}{m.JobID, m.UserID, m.Title, m.Body})
 
-	resp, err := t.sender.Send(ctx, t.endpoint, webhook.Message{ID: "msg_" + hex.EncodeToString(m.ID[:]), Body: body})
+	resp, err := t.sender.Post(ctx, t.endpoint, webhook.Message{ID: "msg_" + hex.EncodeToString(m.ID[:]), Body: body})
 	return resultOf(resp, err, func(resp webhook.Response, result *Result) {
-		result.Outcome = outcomeForStatus(resp.Status)
-		// The URL may be wrong, or the receiver may reject only this user. Neither should open the circuit breaker.
-		if resp.Status < http.StatusBadRequest || resp.Status == http.StatusForbidden || resp.Status == http.StatusNotFound {
-			result.Outcome = Declined
+		if resp.Status == http.StatusForbidden { // the receiver may reject only this user
+			result.Outcome = Rejected
 		}
 	})
 }

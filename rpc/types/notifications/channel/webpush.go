@@ -97,14 +97,28 @@ func openWebPush(p *pb.Provider, dial webhook.Dialer) (Transport, error) {
 	return &webPush{httpTransport{webhook.NewClient(dial)}, p, key, public}, nil
 }
 
+// IsPublicContact reports whether a VAPID contact, which is a mailto: or https: URL, names a domain that can exist on the internet.
+func IsPublicContact(contact string) bool {
+	_, domain, _ := strings.Cut(contact, "@")
+	if u, err := url.Parse(contact); err == nil && u.Scheme == "https" {
+		domain = u.Hostname()
+	}
+
+	dot := strings.LastIndexByte(domain, '.')
+	return dot > 0 && !slices.Contains([]string{"localhost", "local", "invalid", "test"}, strings.ToLower(domain[dot+1:]))
+}
+
 // AllowsEndpoint reports whether a provider may post to a subscription's endpoint. Browsers choose their endpoints, so this allowlist
 // prevents server-side request forgery (SSRF). An allowlist entry without a port allows only HTTPS on port 443. A loopback endpoint may
 // also use HTTP, and may use any port if its allowlist entry does not specify one.
-func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
+func AllowsEndpoint(p *pb.Provider, endpoint string) bool { return PushService(p, endpoint) != "" }
+
+// PushService returns the entry of a provider's allowlist that matches a subscription's endpoint, or "" if there is none.
+func PushService(p *pb.Provider, endpoint string) string {
 	u, err := url.Parse(endpoint)
 	// Reject IPv6 zone identifiers: "[::1%.push.example]" would end with an allowed suffix.
 	if err != nil || u.User != nil || strings.Contains(u.Host, "%") {
-		return false
+		return ""
 	}
 
 	name := strings.ToLower(u.Hostname())
@@ -112,7 +126,7 @@ func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 
 	isLocal := name == "localhost" || address.IsLoopback()
 	if u.Scheme != "https" && (u.Scheme != "http" || !isLocal) {
-		return false
+		return ""
 	}
 
 	hosts := p.GetHosts()
@@ -120,13 +134,16 @@ func AllowsEndpoint(p *pb.Provider, endpoint string) bool {
 		hosts = defaultHosts
 	}
 
-	return slices.ContainsFunc(hosts, func(host string) bool {
+	for _, host := range hosts {
 		allowed := url.URL{Host: strings.ToLower(host)}
 		suffix, isWildcard := strings.CutPrefix(allowed.Hostname(), "*")
 		sameName := name == allowed.Hostname() || (isWildcard && !address.IsValid() && strings.HasSuffix(name, suffix))
 		samePort := cmp.Or(u.Port(), "443") == cmp.Or(allowed.Port(), "443") || (isLocal && allowed.Port() == "")
-		return sameName && samePort
-	})
+		if sameName && samePort {
+			return host
+		}
+	}
+	return ""
 }
 
 func webPushPayload(m *Message) []byte {
@@ -139,7 +156,7 @@ func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebP
 // Send implements Transport.
 func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	if !AllowsEndpoint(t.provider, m.Address) {
-		return resultf(Rejected, "the endpoint is not at one of the provider's hosts")
+		return resultf(Rejected, "the endpoint is not at one of the provider's hosts").withScope(ScopeLocal)
 	}
 
 	endpoint, _ := url.Parse(m.Address)
@@ -154,7 +171,7 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	_, _ = rand.Read(salt[:])
 	body, err := encrypt(webPushPayload(m), m.PublicKey, m.Auth, senderKey, salt[:])
 	if err != nil {
-		return resultf(Rejected, "encrypt for the subscription: %v", err)
+		return resultf(Rejected, "encrypt for the subscription: %v", err).withScope(ScopeLocal)
 	}
 
 	header := http.Header{
@@ -164,15 +181,18 @@ func (t *webPush) Send(ctx context.Context, m *Message) Result {
 	}
 
 	result := t.post(ctx, m, m.Address, header, body, func(resp webhook.Response, result *Result) {
-		switch result.Outcome = outcomeForStatus(resp.Status); {
+		switch {
 		case resp.Status == http.StatusNotFound, resp.Status == http.StatusGone:
 			result.Outcome = Gone
-		case result.Outcome == Denied: // the browser subscribed with a different VAPID key
+		case result.Outcome == Denied: // the VAPID key or contact is wrong, perhaps only for this subscription
 			result.Outcome = Rejected
 		}
 	})
 
-	result.AddressSpecific = true // one failing push service must not open the breaker for the others
+	// The browser chose the endpoint, so one subscription must not be able to open the circuit breaker.
+	if result.Scope != ScopeLocal {
+		result.Scope = ScopeAddress
+	}
 	return result
 }
 

@@ -80,6 +80,9 @@ func (s *Set) Put(ctx context.Context, req *pb.Provider) (*pb.Provider, error) {
 	if (p.Kind == channel.SMTP || p.Kind == channel.Twilio) && !s.env.Web.PublicURLGiven {
 		serve.Warnf(ctx, "links and callbacks will lead to %s: start all nodes with --public-url if the internet cannot reach that", s.env.Web.PublicURL)
 	}
+	if p.Kind == channel.WebPush && !channel.IsPublicContact(p.From) {
+		serve.Warnf(ctx, "Apple's push service rejects the contact %q with BadJwtToken: set from to an address at a public domain", p.From)
+	}
 	if p.Kind != channel.Webhook || !isGenerated.Value {
 		return stored.Provider, nil
 	}
@@ -139,6 +142,11 @@ func (s *Set) store(ctx context.Context, p *pb.Provider, keepPause bool) (*pb.St
 	stored.Provider.Secret = ""
 
 	old, _ := s.settings.Get(p.Name)
+	stored.Sequence = s.nextSequence()
+	if old.Value.GetProvider().GetKind() == p.Kind {
+		stored.Sequence = old.Value.Sequence
+	}
+
 	wasPaused := old.Value.GetProvider().GetPaused()
 	if keepPause && wasPaused && p.Url == old.Value.Provider.Url {
 		stored.Provider.Paused = true
@@ -150,15 +158,21 @@ func (s *Set) store(ctx context.Context, p *pb.Provider, keepPause bool) (*pb.St
 	return setting.Value, err
 }
 
+// nextSequence returns the sequence number of a new provider.
+func (s *Set) nextSequence() (next uint64) {
+	for _, setting := range s.settings.All() {
+		next = max(next, setting.Value.Sequence)
+	}
+	return next + 1
+}
+
 // List implements ListProviders.
 func (s *Set) List(ctx context.Context, _ *pb.ListProvidersRequest) (*pb.ListProvidersResponse, error) {
 	resp := &pb.ListProvidersResponse{}
 	statusOf := s.webhooks.Statuses(ctx)
 	for _, setting := range s.settings.All() {
 		p := proto.CloneOf(setting.Value.Provider)
-		if p.Kind == channel.Webhook {
-			p.Delivery = statusOf(setting.Name, p.Url)
-		}
+		p.Delivery = statusOf(setting.Name, p.Url)
 		resp.Providers = append(resp.Providers, p)
 	}
 	return resp, nil
@@ -192,29 +206,44 @@ func (s *Set) Effects(by func(principal string) bool) (effects []serve.Effect) {
 
 // HealthIssues implements serve.Service.HealthIssues.
 func (s *Set) HealthIssues() (list []serve.HealthIssue) {
-	add := func(p *Provider, problem string) {
-		advice := fmt.Sprintf("on %s, the notification provider %q %s", serve.NodePlaceholder, p.Config.Name, problem)
-		list = append(list, serve.HealthIssue{Kind: "notification_provider_unusable", Advice: advice})
-	}
-
 	for _, p := range s.All() {
-		switch cause := p.breakerCause(); {
-		case p.Transport == nil:
-			add(p, "cannot be used: give all nodes the same --session-keys, or store the provider again with its secret")
-		case p.Config.Paused:
-			add(p, "was paused when its author's key was revoked: delete it, or store it again")
-		case cause == channel.Denied.String():
-			add(p, "rejects its credentials: store it again with the right secret")
-		case cause == causePolicy:
-			add(p, "has lost its rate policy: create the policy again, or store the provider without it")
+		if kind, problem := p.healthIssue(); kind != "" {
+			advice := fmt.Sprintf("on %s, the notification provider %q %s", serve.NodePlaceholder, p.Config.Name, problem)
+			list = append(list, serve.HealthIssue{Kind: kind, Advice: advice})
 		}
 	}
-
 	return list
 }
 
+// healthIssue returns why the provider does not get all its messages. Both results are empty if it is healthy.
+func (p *Provider) healthIssue() (kind, problem string) {
+	const unusable, failing = "notification_provider_unusable", "notification_provider_failing"
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	switch {
+	case p.Transport == nil:
+		return unusable, "cannot be used: give all nodes the same --session-keys, or store the provider again with its secret"
+	case p.Config.Paused:
+		return unusable, "was paused when its author's key was revoked: delete it, or store it again"
+	case p.disabledFor() > 0:
+		return unusable, "has lost its rate policy: create the policy again, or store the provider without it"
+	}
+
+	for _, c := range p.circuits {
+		switch {
+		case !c.isFailing():
+		case c.lastFailure == channel.Denied:
+			return unusable, "rejects its credentials: store it again with the right secret"
+		default:
+			return failing, "keeps failing, so its circuit breaker is open: holdfast notify provider list shows the last error"
+		}
+	}
+	return "", ""
+}
+
 var pausedDescription = prometheus.NewDesc("holdfast_notifications_provider_paused",
-	"1 while the provider is paused on this node, usually because its circuit breaker is open; otherwise 0.", []string{"provider"}, nil)
+	"1 while the circuit breaker of the provider is open on this node, or the node cannot use the provider; otherwise 0.", []string{"provider"}, nil)
 
 // Describe implements prometheus.Collector.
 func (*Set) Describe(to chan<- *prometheus.Desc) { to <- pausedDescription }
@@ -223,7 +252,7 @@ func (*Set) Describe(to chan<- *prometheus.Desc) { to <- pausedDescription }
 func (s *Set) Collect(to chan<- prometheus.Metric) {
 	for _, p := range s.All() {
 		paused := 0.0
-		if p.PausedFor() > 0 {
+		if kind, _ := p.healthIssue(); kind != "" {
 			paused = 1
 		}
 		to <- prometheus.MustNewConstMetric(pausedDescription, prometheus.GaugeValue, paused, p.Config.Name)

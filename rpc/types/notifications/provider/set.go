@@ -99,7 +99,8 @@ func (s *Set) openProvider(setting serve.Setting[*pb.StoredProvider]) *Provider 
 		s.env.Log.Error("this node cannot use a notification provider; its messages wait", "provider", setting.Name, "error", err)
 	}
 
-	p := newProvider(config, transport, s.env.Log, s.limits)
+	p := newProvider(config, transport, s.env.Log, s.limits, s.webhooks)
+	p.sequence = setting.Value.Sequence
 	p.revision = setting.Revision
 	return p
 }
@@ -149,14 +150,14 @@ func (p *Provider) Serves(d *state.Device) bool {
 	return p.Config.Kind == channel.FCM || p.Config.Kind == KindFor(d)
 }
 
-// ForDevice returns a device's provider, or nil. There is no failover, because a provider with a different project or key would
-// report the address as gone.
-func (s *Set) ForDevice(d *state.Device) *Provider {
+// ForDevice returns a device's provider, or nil. The default is the oldest provider that can serve the device, so adding a provider
+// never moves a device. There is no failover, because an address is valid only for one project or key.
+func (s *Set) ForDevice(d *state.Device) (oldest *Provider) {
 	for _, p := range s.All() {
-		chosen := p.Config.Name == d.Provider || (d.Provider == "" && p.Config.Kind == KindFor(d))
-		if chosen && p.Serves(d) {
-			return p
+		isCandidate := p.Config.Name == d.Provider || (d.Provider == "" && p.Config.Kind == KindFor(d))
+		if isCandidate && p.Serves(d) && (oldest == nil || p.sequence < oldest.sequence) {
+			oldest = p
 		}
 	}
-	return nil
+	return oldest
 }

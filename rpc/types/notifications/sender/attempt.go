@@ -120,8 +120,8 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 	return done && len(d.work.Notifications) == memberCount, err
 }
 
-// startAttempt starts a delivery and sends it in the background. The caller must have acquired a concurrency slot from the
-// provider; startAttempt releases it.
+// startAttempt starts a delivery and sends it in the background. The caller must have acquired a concurrency slot and a permit
+// from the provider; startAttempt releases them.
 func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page) {
 	p.steps.Add(1)
 	working := serve.ClockOf(t.Node).Begin()
@@ -148,6 +148,7 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 			return
 		}
 
+		o.permit.Cancel()
 		o.provider.Release(d.plan.Priority)
 		if err != nil && m != nil { // the step may have committed, but nothing was sent
 			notSent := &state.End{State: state.State_FAILED, Detail: d.Detail}
@@ -160,6 +161,7 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 // outcome.
 func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *state.Report {
 	t.observeDelay(d)
+	m.UserLanguage = d.work.User.Profile.GetLanguage()
 	if o.device != nil {
 		m.Address = o.device.Address
 		m.PublicKey = o.device.PublicKey
@@ -170,8 +172,11 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 	}
 
 	result := o.provider.Transport.Send(t.sendCtx, m)
-	o.provider.Record(result)
+	o.permit.Record(m.UserID, result)
 	o.provider.Release(d.plan.Priority)
+	if t.shouldRetryRejection(d, o, result) {
+		result.Outcome = channel.Retry
+	}
 	t.metrics.attempts.WithLabelValues(d.Channel, result.Outcome.String()).Inc()
 
 	report := &state.Report{Target: d.target(), Attempt: attempt, End: endForResult(result), Tried: d.Tried, Done: d.Done}
@@ -183,6 +188,31 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 	}
 	t.planRetry(d, o, result, report)
 	return report
+}
+
+// shouldRetryRejection reports whether a permanent error must be treated as a temporary one, because the provider may be at fault and
+// not the message or its address. It can block for a while; see provider.Permit.ConfirmRejection.
+func (t *term) shouldRetryRejection(d *delivery, o option, result channel.Result) bool {
+	if !result.Outcome.IsPermanent() || result.Scope == channel.ScopeLocal {
+		return false
+	}
+
+	// In the first round, do not keep other providers or devices waiting. The delivery returns to this option if it still needs it.
+	// An address that seems dead does not fail over, because repeated hard bounces harm the sender's reputation.
+	options := t.optionsFor(d.work.User, d.Channel, d.Done)
+	isFirstRound := int(d.Attempts) < len(options)+len(d.Done)
+	mayMoveOn := o.device != nil || result.Outcome == channel.Rejected
+	if isFirstRound && mayMoveOn && hasUntried(options, append(slices.Clone(d.Tried), o.key())) {
+		return true
+	}
+
+	// If the provider was stored again in the meantime, its new settings may work.
+	return !o.permit.ConfirmRejection(t.leadCtx) || t.Providers.Named(o.provider.Config.Name) != o.provider
+}
+
+// hasUntried reports whether an option that is not in tried is available.
+func hasUntried(options []option, tried []string) bool {
+	return slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(tried, o.key()) && o.isAvailable() })
 }
 
 func endForResult(result channel.Result) *state.End {
@@ -210,7 +240,7 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, report *s
 		if !slices.Contains(report.Tried, o.key()) {
 			report.Tried = append(report.Tried, o.key())
 		}
-	case o.device != nil || result.Outcome == channel.Declined:
+	case o.device != nil || result.Outcome == channel.Rejected:
 		report.Done = append(report.Done, o.key())
 		report.PartlySent = result.Outcome == channel.Sent
 	default:
@@ -223,14 +253,13 @@ func (t *term) planRetry(d *delivery, o option, result channel.Result, report *s
 	}
 
 	// Fail over at once if another option is available. RetryAfter is 1 ms because 0 means no retry.
-	hasUntried := slices.ContainsFunc(options, func(o option) bool { return !slices.Contains(report.Tried, o.key()) && o.provider.PausedFor() == 0 })
-	if hasUntried {
+	if hasUntried(options, report.Tried) {
 		report.RetryAfter = 1
 		return
 	}
 
 	delay := t.capToTTL(d, backoff(int(d.Attempts)/max(1, len(options)+len(report.Done))))
-	if len(options) == 1 || result.AddressSpecific { // otherwise the circuit breaker honors Retry-After, and other providers need not wait
+	if len(options) == 1 || result.Scope == channel.ScopeAddress { // otherwise the circuit breaker honors Retry-After, and other providers need not wait
 		delay = max(delay, result.RetryAfter)
 	}
 

@@ -234,7 +234,8 @@ func (t *term) step(ctx context.Context, d *delivery, step *state.Step) (done bo
 // option is one way to send a delivery: a provider and, for push, a device.
 type option struct {
 	provider *provider.Provider
-	device   *state.Device // only for push
+	device   *state.Device   // only for push
+	permit   provider.Permit // set by acquire
 }
 
 // key identifies the option in Delivery.Tried and Delivery.Done.
@@ -251,7 +252,7 @@ func (s *Sender) optionsFor(user *state.User, channelName string, done []string)
 	if channelName == pb.Push {
 		for _, device := range slices.Backward(user.Devices) { // the newest is most likely to be in use
 			if p := s.Providers.ForDevice(device); device.Active && p != nil {
-				options = append(options, option{p, device})
+				options = append(options, option{provider: p, device: device})
 			}
 		}
 	} else {
@@ -267,24 +268,26 @@ func (s *Sender) HasProvider(user *state.User, channel string) bool {
 	return channel == pb.InApp || len(s.optionsFor(user, channel, nil)) > 0
 }
 
-// acquire returns an option for which it has acquired a concurrency slot and a rate limit token. If there is none, it returns the provider
-// that the delivery should wait for, or nil if all circuit breakers are open.
+// acquire returns an option for which it has acquired a concurrency slot, a rate limit token and a permit. If there is none, it returns
+// the provider that the delivery should wait for, or nil if all circuit breakers are open.
 func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *page) (chosen *option, blocker *provider.Provider) {
-	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.provider.PausedFor() > 0 })
-	if len(usable) == 0 {
-		// All breakers are open. If one stays open for more than half of the remaining TTL, send this delivery as a probe.
-		shouldProbe := func(o option) bool { return o.provider.PausedFor() > t.timeLeft(d)/2 && o.provider.Probe() }
-		if i := slices.IndexFunc(options, shouldProbe); i >= 0 {
-			usable = options[i : i+1]
-		}
+	// A delivery probes a provider early only if it has no alternative.
+	var claim provider.ProbeClaim
+	if !slices.ContainsFunc(options, option.isAvailable) {
+		claim = t.probeClaim(d)
 	}
+	usable := slices.DeleteFunc(slices.Clone(options), func(o option) bool { return o.wait(claim) > 0 })
 
 	var preferred *option
 	for _, o := range d.inRetryOrder(usable) {
 		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(busyWaitTimeout), false)
 		if obstacle == provider.Acquired {
-			return &o, nil
+			if o.admit(d, claim) {
+				return &o, nil
+			}
+			continue
 		}
+
 		if preferred == nil || o.provider.Config.Name == d.Parked {
 			preferred = &o
 		}
@@ -293,23 +296,53 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 		}
 	}
 
+	// Only a parked delivery may wait longer, because its queue holds no other provider's deliveries.
 	if preferred == nil {
 		return nil, nil
 	}
-
-	// Only a parked delivery may wait longer, because its queue holds no other provider's deliveries.
-	if preferred.provider.Config.Name == d.Parked {
-		leaderjob.Idle(ctx)
-	}
-	if preferred.provider.Config.Name != d.Parked || preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
+	if preferred.provider.Config.Name != d.Parked {
 		return nil, preferred.provider
 	}
 
-	if preferred.provider.PausedFor() > 0 || t.Providers.Named(d.Parked) != preferred.provider { // the provider was paused or replaced during the wait
+	leaderjob.Idle(ctx)
+	if preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
+		return nil, preferred.provider
+	}
+
+	// The provider may have been replaced during the wait, or its circuit breaker may have opened.
+	if t.Providers.Named(d.Parked) != preferred.provider {
 		preferred.provider.Release(d.plan.Priority)
 		return nil, preferred.provider
 	}
+	if !preferred.admit(d, claim) {
+		return nil, preferred.provider
+	}
 	return preferred, nil
+}
+
+// wait returns 0 if the option's circuit breaker would admit a message, and otherwise how long to wait before asking again.
+func (o option) wait(claim provider.ProbeClaim) time.Duration {
+	return o.provider.Wait(o.device.GetAddress(), claim)
+}
+
+// isAvailable reports whether the option's circuit breaker is closed, or is due for a regular probe.
+func (o option) isAvailable() bool { return o.wait(provider.ProbeClaim{}) == 0 }
+
+// admit gets a permit from the option's circuit breaker. If it fails, it releases the concurrency slot that the caller has acquired.
+func (o *option) admit(d *delivery, claim provider.ProbeClaim) (ok bool) {
+	o.permit, ok = o.provider.Admit(o.device.GetAddress(), claim)
+	if !ok {
+		o.provider.Release(d.plan.Priority)
+	}
+	return ok
+}
+
+// probeClaim describes a delivery to an open circuit breaker.
+func (t *term) probeClaim(d *delivery) provider.ProbeClaim {
+	return provider.ProbeClaim{
+		Priority: d.plan.Priority, IsSingle: d.notification.Single, TimeLeft: t.timeLeft(d),
+		IsFirstAttempt: int(d.Attempts) <= len(d.Done), IsAtMostOnce: !d.mayRetryUnknown(),
+	}
 }
 
 // inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are appended
@@ -333,15 +366,15 @@ func (d *delivery) inRetryOrder(options []option) []option {
 // outageDelay returns how long to postpone a delivery while the circuit breakers of all its providers are open. The delay grows with the
 // delivery's age, so that a long outage does not flood the shard with Postpone steps.
 func (t *term) outageDelay(d *delivery, options []option) time.Duration {
-	pause := notReadyDelay
+	wait := notReadyDelay
 	for i, o := range options {
-		if remaining := o.provider.PausedFor(); i == 0 || remaining < pause {
-			pause = remaining
+		if remaining := o.wait(t.probeClaim(d)); i == 0 || remaining < wait {
+			wait = remaining
 		}
 	}
 
 	age := time.Duration(t.now()-(d.notification.ExpiresAt-d.plan.Lifetime)) * time.Millisecond
-	return withJitter(t.capToTTL(d, max(pause, min(age/4, maxBackoff), time.Millisecond)))
+	return withJitter(t.capToTTL(d, max(wait, min(age/4, maxBackoff), time.Millisecond)))
 }
 
 func (t *term) timeLeft(d *delivery) time.Duration {
