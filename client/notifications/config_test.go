@@ -13,7 +13,10 @@ func TestTemplateConfigSurvivesGetAndPut(t *testing.T) {
 	want := &notificationspb.Template{}
 	fake.FillMessage(want)
 	template := templateOf(want)
-	want.Version = "" // set by the server
+
+	// The server sets these fields.
+	want.Version = ""
+	want.VariantBuckets = 0
 
 	if got := template.request(template.ID); !proto.Equal(got, want) {
 		t.Errorf("got {%v}, want {%v}", got, want)

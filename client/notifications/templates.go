@@ -23,11 +23,14 @@ type TemplateConfig struct {
 	Mandatory bool
 	// DigestWindow combines a user's notifications within this time into one message, with their variables in .items.
 	DigestWindow time.Duration
+	// DigestKey names a variable, such as "post_id" or "post.id". Only notifications with the same value share a digest, and a send
+	// without the variable fails with client.ErrInvalid. It needs DigestWindow.
+	DigestKey string
 	// EscalateAfter is the time after which priority 5 tries the next channel. The default is a minute.
 	EscalateAfter time.Duration
 	// Content has one entry for each language. The first is the default.
 	Content []Content
-	// Variants are alternatives for A/B testing. A user always gets the same variant.
+	// Variants are alternatives for A/B testing. A user keeps their variant for as long as the variants' shares stay the same.
 	Variants []Variant
 }
 
@@ -68,6 +71,7 @@ func (c TemplateConfig) request(id string) *notificationspb.Template {
 		Priority:        c.Priority,
 		Mandatory:       c.Mandatory,
 		DigestSeconds:   conn.FloatSeconds(c.DigestWindow),
+		DigestKey:       c.DigestKey,
 		EscalateSeconds: conn.FloatSeconds(c.EscalateAfter),
 		Content:         contentMessages(c.Content),
 	}
@@ -91,6 +95,7 @@ func templateOf(t *notificationspb.Template) *Template {
 		Priority:      t.Priority,
 		Mandatory:     t.Mandatory,
 		DigestWindow:  conn.Seconds(t.DigestSeconds),
+		DigestKey:     t.DigestKey,
 		EscalateAfter: conn.Seconds(t.EscalateSeconds),
 		Content:       contentOf(t.Content),
 	}

@@ -170,7 +170,7 @@ type Preference struct {
 
 func (p Preference) message() *notificationspb.Preference {
 	m := &notificationspb.Preference{Category: p.Category, Channel: string(p.Channel), Enabled: p.Enabled}
-	if p.QuietHoursStart != "" || p.QuietHoursEnd != "" || p.FrequencyCap != 0 {
+	if p.Enabled != nil || p.QuietHoursStart != "" || p.QuietHoursEnd != "" || p.FrequencyCap != 0 {
 		m.Settings = &notificationspb.PreferenceSettings{
 			QuietHoursStart: p.QuietHoursStart,
 			QuietHoursEnd:   p.QuietHoursEnd,
@@ -197,7 +197,8 @@ func preferencesOf(resp *notificationspb.Preferences) (preferences []*Preference
 }
 
 // PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference that has only a
-// category and a channel is removed. Every delivery that starts after PutPreferences returns respects the new preferences.
+// category and a channel is removed. Otherwise a nil Enabled keeps the stored value, so setting a cap does not undo an opt-out. Every
+// delivery that starts after PutPreferences returns respects the new preferences.
 func (s *Service) PutPreferences(ctx context.Context, userID string, preferences ...Preference) error {
 	req := &notificationspb.PutPreferencesRequest{UserId: userID}
 	for _, p := range preferences {

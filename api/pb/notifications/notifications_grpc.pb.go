@@ -64,7 +64,8 @@ type NotificationsClient interface {
 	Preview(ctx context.Context, in *NotificationPreviewRequest, opts ...grpc.CallOption) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
-	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts.
+	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts, not even a fallback
+	// after a late bounce.
 	CancelNotifications(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(ctx context.Context, in *ListOpenJobsRequest, opts ...grpc.CallOption) (*ListOpenJobsResponse, error)
@@ -85,7 +86,7 @@ type NotificationsClient interface {
 	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(ctx context.Context, in *PushDevice, opts ...grpc.CallOption) (*Accepted, error)
 	DeleteDevice(ctx context.Context, in *PushDeviceRequest, opts ...grpc.CallOption) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with neither
+	// PutPreferences updates the preferences with the given categories and channels, and keeps all others. A preference with neither
 	// enabled nor settings is removed. After the call returns, every delivery that starts respects the new preferences.
 	PutPreferences(ctx context.Context, in *PutPreferencesRequest, opts ...grpc.CallOption) (*Preferences, error)
 	GetPreferences(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Preferences, error)
@@ -390,7 +391,8 @@ type NotificationsServer interface {
 	Preview(context.Context, *NotificationPreviewRequest) (*NotificationPreview, error)
 	// Status returns the progress of a job.
 	Status(context.Context, *NotificationJobRequest) (*JobStatus, error)
-	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts.
+	// CancelNotifications cancels a job. After the call returns, no further delivery of the job starts, not even a fallback
+	// after a late bounce.
 	CancelNotifications(context.Context, *NotificationJobRequest) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(context.Context, *ListOpenJobsRequest) (*ListOpenJobsResponse, error)
@@ -411,7 +413,7 @@ type NotificationsServer interface {
 	// PutDevice registers a device for push messages. If its token is registered to another user, it is removed from that user.
 	PutDevice(context.Context, *PushDevice) (*Accepted, error)
 	DeleteDevice(context.Context, *PushDeviceRequest) (*Accepted, error)
-	// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference with neither
+	// PutPreferences updates the preferences with the given categories and channels, and keeps all others. A preference with neither
 	// enabled nor settings is removed. After the call returns, every delivery that starts respects the new preferences.
 	PutPreferences(context.Context, *PutPreferencesRequest) (*Preferences, error)
 	GetPreferences(context.Context, *RecipientRequest) (*Preferences, error)

@@ -43,12 +43,18 @@ type Template struct {
 	EscalateSeconds float64 `protobuf:"fixed64,8,opt,name=escalate_seconds,json=escalateSeconds,proto3" json:"escalate_seconds,omitempty"`
 	// One entry for each language. The first is the default.
 	Content []*Content `protobuf:"bytes,9,rep,name=content,proto3" json:"content,omitempty"`
-	// Alternatives for A/B testing. A given user always gets the same variant.
+	// Alternatives for A/B testing. A user keeps their variant for as long as the variants' shares stay the same.
 	Variants []*TemplateVariant `protobuf:"bytes,10,rep,name=variants,proto3" json:"variants,omitempty"`
 	// Set by the server: a hash of the other fields. A job keeps the version with which it was sent.
-	Version       string `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Version string `protobuf:"bytes,11,opt,name=version,proto3" json:"version,omitempty"`
+	// The name of a variable, such as "post_id" or "post.id". Only notifications with the same value share a digest. Needs
+	// digest_seconds.
+	DigestKey string `protobuf:"bytes,12,opt,name=digest_key,json=digestKey,proto3" json:"digest_key,omitempty"`
+	// Set by the server: the number of hash buckets that assign users to variants, if it differs from the sum of the weights. Each
+	// version inherits it, so that a change of weights moves only the users that the new shares require.
+	VariantBuckets uint32 `protobuf:"varint,13,opt,name=variant_buckets,json=variantBuckets,proto3" json:"variant_buckets,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Template) Reset() {
@@ -156,6 +162,20 @@ func (x *Template) GetVersion() string {
 		return x.Version
 	}
 	return ""
+}
+
+func (x *Template) GetDigestKey() string {
+	if x != nil {
+		return x.DigestKey
+	}
+	return ""
+}
+
+func (x *Template) GetVariantBuckets() uint32 {
+	if x != nil {
+		return x.VariantBuckets
+	}
+	return 0
 }
 
 // Content has Go templates for one language.
@@ -558,8 +578,9 @@ type Preference struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Category string                 `protobuf:"bytes,1,opt,name=category,proto3" json:"category,omitempty"`
 	Channel  string                 `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
-	// If no preference sets this field, the channel is enabled.
-	Enabled       *bool               `protobuf:"varint,3,opt,name=enabled,proto3,oneof" json:"enabled,omitempty"`
+	// If no preference sets this field, the channel is enabled. A request that has only settings keeps the stored value.
+	Enabled *bool `protobuf:"varint,3,opt,name=enabled,proto3,oneof" json:"enabled,omitempty"`
+	// Replaced as a whole; an empty object clears them. A request that has only enabled keeps the stored settings.
 	Settings      *PreferenceSettings `protobuf:"bytes,4,opt,name=settings,proto3" json:"settings,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -690,7 +711,7 @@ var File_holdfast_notifications_v1_template_proto protoreflect.FileDescriptor
 
 const file_holdfast_notifications_v1_template_proto_rawDesc = "" +
 	"\n" +
-	"(holdfast/notifications/v1/template.proto\x12\x19holdfast.notifications.v1\x1a\x1eholdfast/v1/audit_option.proto\"\xd5\x03\n" +
+	"(holdfast/notifications/v1/template.proto\x12\x19holdfast.notifications.v1\x1a\x1eholdfast/v1/audit_option.proto\"\xa3\x04\n" +
 	"\bTemplate\x12%\n" +
 	"\vtemplate_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\n" +
 	"templateId\x12 \n" +
@@ -704,7 +725,10 @@ const file_holdfast_notifications_v1_template_proto_rawDesc = "" +
 	"\acontent\x18\t \x03(\v2\".holdfast.notifications.v1.ContentR\acontent\x12F\n" +
 	"\bvariants\x18\n" +
 	" \x03(\v2*.holdfast.notifications.v1.TemplateVariantR\bvariants\x12\x1e\n" +
-	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\"\xc7\x02\n" +
+	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\x12#\n" +
+	"\n" +
+	"digest_key\x18\f \x01(\tB\x04\x88\xc3$\x01R\tdigestKey\x12'\n" +
+	"\x0fvariant_buckets\x18\r \x01(\rR\x0evariantBuckets\"\xc7\x02\n" +
 	"\aContent\x12 \n" +
 	"\blanguage\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x14\n" +
 	"\x05title\x18\x02 \x01(\tR\x05title\x12\x12\n" +

@@ -26,7 +26,9 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 		return 0, err
 	}
 	if open == nil || due >= open.ClosesAt {
-		open = &state.OpenDigest{ClosesAt: due + n.Plan.Digest}
+		if open, err = startWindow(tx, n, openKey, open, due+n.Plan.Digest); err != nil {
+			return 0, err
+		}
 	}
 
 	digest, err := digests.Get(tx, user+string(open.Id))
@@ -51,12 +53,113 @@ func joinDigest(tx *fsm.Tx, n *state.Notification, due int64) (closesAt int64, _
 	return open.ClosesAt, nil
 }
 
+// startWindow returns the row for a new digest window of n's group. previous is the row of the last window, or nil.
+//
+// If the previous digest has not been sent yet, the new window continues it. Members are only sent together once they are all due, so
+// this delays nothing, and the windows that close during quiet hours become one message.
+func startWindow(tx *fsm.Tx, n *state.Notification, openKey string, previous *state.OpenDigest, closesAt int64) (*state.OpenDigest, error) {
+	next := &state.OpenDigest{ClosesAt: closesAt}
+	if tx.Level() < DigestKeyLevel {
+		return next, nil
+	}
+
+	next.KeepUntil = closesAt + Day // quiet hours end within a day
+	if previous == nil {
+		return next, nil
+	}
+
+	// Replace the row's entry in the expiry index too, so that an erasure can find the entry from the row.
+	cancelExpiry(tx, openDigests.Prefix, openKey, openDigestExpiry(previous))
+	openDigests.Delete(tx, openKey)
+
+	unsent, err := hasOpenMember(tx, userKey(n.User), previous.Id)
+	if unsent {
+		next.Id = previous.Id
+		next.Bytes = previous.Bytes
+	}
+	return next, err
+}
+
+func openDigestExpiry(open *state.OpenDigest) int64 {
+	return max(open.GetClosesAt(), open.GetKeepUntil())
+}
+
+// hasOpenMember reports whether any member of a digest has a delivery without an outcome. user is a userKey.
+func hasOpenMember(r message.Reader, user string, digestID []byte) (bool, error) {
+	digest, err := digests.GetNoCopy(r, user+string(digestID))
+	if err != nil {
+		return false, err
+	}
+
+	for _, id := range slices.Backward(digest.GetMembers()) {
+		member, err := notifications.GetNoCopy(r, user+string(id))
+		if err != nil {
+			return false, err
+		}
+		if slices.ContainsFunc(member.GetDeliveries(), isOpen) {
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// canShareMessage reports whether the deliveries of two digest members may be sent as one message. A message that may have arrived
+// takes no new members: its id would change, so receivers could not deduplicate it, and the devices that it has already reached would
+// miss the new members.
+func canShareMessage(a, b *state.Delivery) bool {
+	isFresh := func(d *state.Delivery) bool { return !mayHaveArrived(d) && len(d.Done) == 0 }
+	return a.Attempt == b.Attempt || (isFresh(a) && isFresh(b))
+}
+
+// alignFallbacks gives the members of a digest the same fallback time on each channel, so that they stay one message. Each member
+// derives that time from its own expiry, and the earliest one suits them all.
+func (m members) alignFallbacks() error {
+	if len(m.list) < 2 || m.tx.Level() < DigestKeyLevel {
+		return nil
+	}
+
+	earliest := make(map[string]int64) // by channel
+	for _, n := range m.list {
+		for _, d := range n.Deliveries {
+			if due, ok := earliest[d.Channel]; d.State == state.State_WAITING && (!ok || d.Due < due) {
+				earliest[d.Channel] = d.Due
+			}
+		}
+	}
+
+	isLate := func(d *state.Delivery) bool {
+		return d.State == state.State_WAITING && d.Reason == ReasonEarlierChannel && d.Due > earliest[d.Channel]
+	}
+	for _, n := range m.list {
+		if !slices.ContainsFunc(n.Deliveries, isLate) {
+			continue
+		}
+
+		err := updateNotification(m.tx, n, func() error {
+			for _, d := range n.Deliveries {
+				if isLate(d) {
+					d.Due = earliest[d.Channel]
+				}
+			}
+			return nil
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // digestGroup returns a hash that is equal for notifications that can share a digest.
 func digestGroup(n *state.Notification) string {
 	text := fmt.Sprintf("%s\x00%s\x00%d", n.Plan.Template, n.Plan.Version, n.Plan.Priority)
 	for _, d := range n.Deliveries {
 		text += "\x00" + d.Channel
 	}
+	if len(n.Plan.DigestKey) > 0 {
+		text += "\x01" + string(n.Plan.DigestKey)
+	}
+
 	hash := xxh3.HashString128(text).Bytes()
 	return string(hash[:])
 }

@@ -73,7 +73,7 @@ func cancelExpiries(tx *fsm.Tx, table byte, key string) error {
 		return err
 	case openDigests.Prefix:
 		open, err := openDigests.GetNoCopy(tx, key)
-		cancelExpiry(tx, table, key, open.GetClosesAt())
+		cancelExpiry(tx, table, key, openDigestExpiry(open))
 		return err
 	case histories.Prefix:
 		// The sweep is due a day after one of the sends. If the history has dropped that send, the entry stays until it is due.
@@ -116,7 +116,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 		inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.RewindTimes(r.Deadline, &h.SweepAt) }),
 		items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.RewindTimes(r.Past, &item.CreatedAt) }),
 		digests.Rewind(tx, key, func(d *state.Digest) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) }),
-		openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.RewindTimes(r.Deadline, &d.ClosesAt) }),
+		openDigests.Rewind(tx, key, func(d *state.OpenDigest) { fsm.RewindTimes(r.Deadline, &d.ClosesAt, &d.KeepUntil) }),
 		jobTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
 		dayTotals.Rewind(tx, key, func(t *state.Totals) { fsm.RewindTimes(r.Deadline, &t.KeepUntil) }),
 		tombstones.Rewind(tx, key, func(m *state.Marker) { fsm.RewindTimes(r.Deadline, &m.KeepUntil) }),

@@ -136,7 +136,8 @@ func listsAny(r message.Reader, j *state.Job, match func(user string) bool) (boo
 // createJob stores a job, or returns the existing one for a retried request. A single-user job creates its notification and ends
 // immediately. Any other job stays open until the leader has fanned it out.
 func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
-	j, now := req.Job, int64(tx.Now())
+	j := req.Job
+	now := int64(tx.Now())
 	old, err := jobOf(tx, j.Id)
 	switch {
 	case err != nil:
@@ -184,7 +185,8 @@ func endJob(tx *fsm.Tx, j *state.Job) {
 	}
 
 	ended := summary(j)
-	ended.Due, ended.KeepUntil = 0, int64(tx.Now())+Retention
+	ended.Due = 0
+	ended.KeepUntil = int64(tx.Now()) + Retention
 	if !j.Cancelled {
 		ended.KeepUntil = max(ended.KeepUntil, j.Plan.Start+Retention)
 	}
@@ -239,7 +241,8 @@ func advance(tx *fsm.Tx, req *state.Advance) (*state.Empty, error) {
 	}
 
 	before := jobEntry(j)
-	j.Cursor, j.Due = req.Cursor, int64(tx.Now()) // move to the back of the queue, so that jobs run round-robin
+	j.Cursor = req.Cursor
+	j.Due = int64(tx.Now()) // move to the back of the queue, so that jobs run round-robin
 	if req.Start != 0 {
 		j.Plan.Start = req.Start
 	}

@@ -1,6 +1,8 @@
 package notifications
 
 import (
+	"cmp"
+	"math/bits"
 	"slices"
 
 	"github.com/zeebo/xxh3"
@@ -45,13 +47,21 @@ const (
 const MaxUTCOffsetMillis = 14 * 3600 * 1000
 
 // VariantOf deterministically assigns a user to one of the plan's variants, by weight. It returns nil if there are none.
+//
+// A user has a fixed position in [0, 1): a hash bucket, and an offset within that bucket. The variants divide the interval by their
+// shares, so scaling all weights moves nobody. By default there is one bucket per unit of weight, and the offset has no effect.
 func VariantOf(plan *state.Plan, user string) *state.Variant {
-	var total uint64
-	for _, v := range plan.Variants {
-		total += uint64(v.Weight)
+	total := TotalWeight(plan)
+	if total == 0 {
+		return nil
 	}
 
-	point := xxh3.HashString(plan.Template+"\x00"+user) % max(total, 1)
+	buckets := cmp.Or(uint64(plan.VariantBuckets), total)
+	name := plan.Template + "\x00" + user
+	bucket := xxh3.HashString(name) % buckets
+	offset, _ := bits.Mul64(xxh3.HashStringSeed(name, 1), total) // in [0, total)
+
+	point := (bucket*total + offset) / buckets
 	for _, v := range plan.Variants {
 		if point < uint64(v.Weight) {
 			return v
@@ -61,9 +71,18 @@ func VariantOf(plan *state.Plan, user string) *state.Variant {
 	return nil
 }
 
+// TotalWeight returns the sum of the weights of a plan's variants.
+func TotalWeight(plan *state.Plan) (total uint64) {
+	for _, v := range plan.Variants {
+		total += uint64(v.Weight)
+	}
+	return total
+}
+
 // addNotification stores a notification for a user, unless it already exists. single is true if the notification belongs to a single-user job.
 func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, single bool) error {
-	key, now := userKey(user)+string(id), int64(tx.Now())
+	key := userKey(user) + string(id)
+	now := int64(tx.Now())
 	if old, err := notifications.GetNoCopy(tx, key); err != nil || old != nil {
 		return err
 	}
@@ -78,7 +97,7 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		Day: uint32(start / Day), Position: tx.Index()*fsm.MaxOps + uint64(tx.Op()),
 		Plan: &state.Plan{
 			Template: plan.Template, Version: plan.Version, Category: plan.Category, Priority: plan.Priority, Mandatory: plan.Mandatory,
-			First: plan.First, Digest: plan.Digest, Escalate: plan.Escalate, Variables: plan.Variables,
+			First: plan.First, Digest: plan.Digest, DigestKey: plan.DigestKey, Escalate: plan.Escalate, Variables: plan.Variables,
 			Start: start, Local: plan.Local, Zone: plan.Zone, Lifetime: plan.Lifetime,
 		},
 	}
@@ -156,7 +175,7 @@ func updateNotification(tx *fsm.Tx, n *state.Notification, edit func() error) er
 		return err
 	}
 
-	route(n, now)
+	route(tx, n)
 
 	// The variables are only needed for rendering, so discard them once nothing more can be sent.
 	if !slices.ContainsFunc(n.Deliveries, mayStillBeSent) {

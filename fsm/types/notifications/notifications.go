@@ -56,6 +56,10 @@ const (
 // UnlistLevel is the feature level that added OpUnlist and the tombstones of erased users.
 const UnlistLevel = 15
 
+// DigestKeyLevel is the feature level that added digest keys and variant buckets. It also changed the rules for fallback, digests,
+// frequency caps and partial updates of preferences.
+const DigestKeyLevel = fsm.SuppressionLevel
+
 // Durations in milliseconds.
 const (
 	Day = 24 * 3600 * 1000

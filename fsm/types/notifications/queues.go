@@ -192,7 +192,9 @@ func workOf(v *fsm.View, e queueEntry, now int64) (*state.Work, error) {
 		return w, err
 	}
 
-	w.Notifications, err = digestMembers(v, n, d.Channel, func(other *state.Delivery) bool { return isDue(other, now) })
+	w.Notifications, err = digestMembers(v, n, d.Channel, func(other *state.Delivery) bool {
+		return isDue(other, now) && canShareMessage(d, other)
+	})
 	if err != nil {
 		return nil, err
 	}
@@ -209,7 +211,10 @@ func workOf(v *fsm.View, e queueEntry, now int64) (*state.Work, error) {
 		w.Forbidden = w.Forbidden || reason != ""
 	}
 
-	w.Capped, err = isCapped(v, w.User, n, d, now)
+	// Whether a retry counts toward the cap again depends on the message that the leader composes, so step decides that.
+	if d.CountedAt == 0 {
+		w.Capped, err = isCapped(v, w.User, n.Plan, d.Channel, 0)
+	}
 	return w, err
 }
 

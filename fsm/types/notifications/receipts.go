@@ -1,6 +1,7 @@
 package notifications
 
 import (
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 )
@@ -19,6 +20,8 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 		return nil, fsm.Errorf(fsm.NotFound, "the user has no notification of this job")
 	case d == nil && req.Channel != "":
 		return nil, fsm.Errorf(fsm.NotFound, "the notification has no delivery on the channel %s", req.Channel)
+	case req.FromTicket && couldStopMandatory(n, d, req.Type):
+		return nil, fsm.Errorf(fsm.Conflict, "this event could stop a mandatory delivery, so a ticket cannot report it: report it from your service")
 	case req.Type == state.Receipt_ACKNOWLEDGED:
 		return &state.Empty{}, updateNotification(tx, n, func() error {
 			n.Acknowledged = true
@@ -55,6 +58,22 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 		_, err = removeGoneAddress(tx, req.User, d.Channel, &state.Gone{Address: d.Address})
 	}
 	return &state.Empty{}, err
+}
+
+// couldStopMandatory reports whether a receipt for d, which may be nil, could keep a mandatory message from being sent. Whoever has
+// taken over a user's session must not be able to stop the warning about it.
+func couldStopMandatory(n *state.Notification, d *state.Delivery, kind state.Receipt_Type) bool {
+	switch {
+	case !n.Plan.Mandatory:
+		return false
+	case kind == state.Receipt_ACKNOWLEDGED:
+		return n.Plan.Priority != pb.Critical // an escalation is meant to end this way
+	case d.GetChannel() == pb.InApp:
+		return false
+	}
+
+	// Proof of arrival ends the retries, and prevents a fallback after a bounce.
+	return d.GetState() != state.State_SENT || (n.Plan.First && d.Channel != pb.Push)
 }
 
 // findNotification returns a notification by its id or, given a job id, the job's newest notification. It returns nil if there

@@ -4,12 +4,14 @@ import (
 	"slices"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/inject"
 )
 
 // route decides which of a notification's deliveries may proceed. It runs after every change to the notification.
-func route(n *state.Notification, now int64) {
+func route(tx *fsm.Tx, n *state.Notification) {
+	now := int64(tx.Now())
 	switch {
 	case n.Cancelled:
 		skipWaiting(n, ReasonCancelled)
@@ -17,6 +19,8 @@ func route(n *state.Notification, now int64) {
 		skipWaiting(n, ReasonAcknowledged)
 	case n.Plan.Priority == pb.Critical:
 		escalate(n, now)
+	case n.Plan.First && tx.Level() >= DigestKeyLevel && isOnlyPartlySent(n):
+		skipFallbacks(n)
 	case n.Plan.First:
 		fallBack(n, now)
 	}
@@ -27,6 +31,24 @@ func skipWaiting(n *state.Notification, reason string) {
 	for _, d := range n.Deliveries {
 		if d.State == state.State_STANDBY || d.State == state.State_WAITING {
 			abandon(d, reason)
+		}
+	}
+}
+
+// isOnlyPartlySent reports whether a push has reached some of the user's devices and is still being sent to others, while no other
+// channel has succeeded.
+func isOnlyPartlySent(n *state.Notification) bool {
+	isPartlySent := func(d *state.Delivery) bool { return d.PartlySent && isOpen(d) }
+	return slices.ContainsFunc(n.Deliveries, isPartlySent) && !slices.ContainsFunc(n.Deliveries, isSent)
+}
+
+func isSent(d *state.Delivery) bool { return d.State == state.State_SENT }
+
+// skipFallbacks ends the route after a partial success. The push itself continues, so that the other devices get it too.
+func skipFallbacks(n *state.Notification) {
+	for _, d := range n.Deliveries {
+		if isOpen(d) && d.State != state.State_SENDING && !d.PartlySent {
+			abandon(d, ReasonNotNeeded)
 		}
 	}
 }
@@ -54,7 +76,7 @@ const attemptsBeforeFallback = 3
 // fallBack tries the channels in order until one succeeds. A bounce can undo a success, in which case the channels that were
 // skipped as not needed are revived.
 func fallBack(n *state.Notification, now int64) {
-	if slices.ContainsFunc(n.Deliveries, func(d *state.Delivery) bool { return d.State == state.State_SENT }) {
+	if slices.ContainsFunc(n.Deliveries, isSent) {
 		skipWaiting(n, ReasonNotNeeded)
 		return
 	}

@@ -31,7 +31,7 @@ var (
 	digests     = message.Table[state.Digest, *state.Digest]{Prefix: 'g', ExpiresAt: keptUntil[*state.Digest]}    // USER, id
 	erasures    = message.Table[state.Marker, *state.Marker]{Prefix: 'e', ExpiresAt: keptUntil[*state.Marker]}    // see erasureKey
 	openDigests = message.Table[state.OpenDigest, *state.OpenDigest]{                                             // USER, hash of the plan
-		Prefix: 'o', ExpiresAt: func(d *state.OpenDigest) fsm.Time { return fsm.Time(d.ClosesAt) },
+		Prefix: 'o', ExpiresAt: func(d *state.OpenDigest) fsm.Time { return fsm.Time(openDigestExpiry(d)) },
 	}
 )
 

@@ -88,7 +88,7 @@ func (m members) update(edit func(*state.Notification, *state.Delivery)) error {
 			return err
 		}
 	}
-	return nil
+	return m.alignFallbacks()
 }
 
 // first returns the first member and its delivery.
@@ -118,7 +118,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 		return &state.Stepped{}, nil
 	}
 
-	n, d := m.first()
+	n, _ := m.first()
 	switch action := req.Action.(type) {
 	case *state.Step_Schedule:
 		if n.ExpiresAt == 0 {
@@ -134,7 +134,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 		})
 	}
 
-	capped, err := isCapped(tx, u, n, d, now)
+	capped, err := m.isCapped(u)
 	switch {
 	case err != nil:
 		return nil, err
@@ -142,7 +142,7 @@ func step(tx *fsm.Tx, req *state.Step) (*state.Stepped, error) {
 		return &state.Stepped{Reason: ReasonCapped}, m.update(func(_ *state.Notification, d *state.Delivery) { abandon(d, ReasonCapped) })
 	case req.Action == nil:
 		return &state.Stepped{}, nil
-	case hasOtherChannelInFlight(n):
+	case m.waitsForOtherChannel():
 		return &state.Stepped{}, m.postpone(&state.Postpone{Until: now + otherChannelDelayMillis, Reason: ReasonRetry})
 	}
 
@@ -174,6 +174,14 @@ func skipForbidden(m members, u *state.User) (last string, _ error) {
 	return last, nil
 }
 
+// waitsForOtherChannel reports whether the message must wait for the outcome of an attempt on another channel.
+func (m members) waitsForOtherChannel() bool {
+	if m.tx.Level() < DigestKeyLevel {
+		return hasOtherChannelInFlight(m.list[0])
+	}
+	return slices.ContainsFunc(m.list, hasOtherChannelInFlight)
+}
+
 // hasOtherChannelInFlight reports whether a notification with the route "first" already has a delivery in flight.
 func hasOtherChannelInFlight(n *state.Notification) bool {
 	sending := slices.ContainsFunc(n.Deliveries, func(d *state.Delivery) bool { return d.State == state.State_SENDING })
@@ -192,13 +200,9 @@ func (m members) postpone(p *state.Postpone) error {
 // user's inbox and marks the deliveries as sent.
 func (m members) begin(u *state.User, req *state.Step) error {
 	now := int64(m.tx.Now())
-	n, d := m.first()
-	countedAt := d.CountedAt
-	if countedAt == 0 && !n.Plan.Mandatory {
-		countedAt = now
-		if err := recordSendForCaps(m.tx, u, n.Plan.Category, m.channel); err != nil {
-			return err
-		}
+	countedAt, err := m.countTowardCaps(u)
+	if err != nil {
+		return err
 	}
 
 	item := req.GetItem()
@@ -213,6 +217,9 @@ func (m members) begin(u *state.User, req *state.Step) error {
 		d.ReachedTurn = true
 		d.CountedAt = countedAt
 		d.Attempts++
+		if m.tx.Level() >= DigestKeyLevel {
+			d.OtherMembers = uint32(len(m.list) - 1)
+		}
 
 		if item != nil {
 			finish(d, state.State_SENT, "")
@@ -225,7 +232,9 @@ func (m members) begin(u *state.User, req *state.Step) error {
 		d.Due = now + ReportTimeoutMillis
 		d.Reason = ""
 		d.Parked = ""
-		d.Attempt, d.Provider, d.Address = req.GetBegin().GetAttempt(), req.GetBegin().GetProvider(), AddressOf(u.Profile, m.channel)
+		d.Attempt = req.GetBegin().GetAttempt()
+		d.Provider = req.GetBegin().GetProvider()
+		d.Address = AddressOf(u.Profile, m.channel)
 	})
 }
 

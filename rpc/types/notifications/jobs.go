@@ -143,9 +143,9 @@ func (s *service) cancel(ctx context.Context, req *pb.NotificationJobRequest) (*
 		return nil, serve.Errorf(serve.PermissionDenied, "this job may include other tenants' users: cancel it as its sender, or as an admin of its template")
 	}
 
-	if resp := s.showJob(found.Job, found.Totals); resp.Status == statusCompleted {
-		serve.Warnf(ctx, "the job had already completed, so there was nothing to cancel")
-		return resp, nil
+	// A completed job is cancelled too, because a late bounce can make it fall back to another channel.
+	if s.showJob(found.Job, found.Totals).Status == statusCompleted {
+		serve.Warnf(ctx, "the job had already completed, so cancelling it only prevents further messages, such as a fallback after a bounce")
 	}
 
 	if err := s.cancelJob(ctx, found.Job); err != nil {
@@ -227,7 +227,7 @@ var receiptTypes = map[string]state.Receipt_Type{
 }
 
 // planEvent validates a RecordEvent request and turns it into a command that records a delivery receipt.
-func planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
+func (s *service) planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
 	var c check.Fields
 	c.Add(check.UserID("user_id", req.UserId))
 
@@ -249,5 +249,8 @@ func planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, e
 
 	id, err := parseJobID(req.JobId)
 	c.Add(err)
-	return shards.Step(machine.OpReceipt, &state.Receipt{User: req.UserId, Id: id, Channel: req.Channel, Type: kind}, accepted[*state.Empty]), c.Err
+
+	receipt := &state.Receipt{User: req.UserId, Id: id, Channel: req.Channel, Type: kind}
+	receipt.FromTicket = tickets.IsTicketPrincipal(who.Principal) && serve.AllHaveLevel(s.node, machine.DigestKeyLevel)
+	return shards.Step(machine.OpReceipt, receipt, accepted[*state.Empty]), c.Err
 }

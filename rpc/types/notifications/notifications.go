@@ -106,7 +106,7 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),
 		serve.Handled("CancelNotifications", 0, serve.Write, serve.DataChange, s.cancel).Filtered(),
 		serve.Handled("ListOpenJobs", 0, serve.Read, serve.Traffic, s.listOpenJobs).Filtered(),
-		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, planEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
+		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, s.planEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
 			WithAuditDiff(pb.Notifications_GetTemplate_FullMethodName),

@@ -164,7 +164,7 @@ func checkPreference(c *check.Fields, path string, given *pb.Preference) *pb.Pre
 	limit := given.Settings.GetFrequencyCap()
 	c.Between(path+".settings.frequency_cap", float64(limit), 0, maxFrequencyCap)
 	p := &pb.Preference{Category: given.Category, Channel: given.Channel, Enabled: given.Enabled}
-	if from != "" || limit != 0 {
+	if given.Settings != nil { // empty settings clear the stored ones, and absent settings keep them
 		p.Settings = &pb.PreferenceSettings{QuietHoursStart: from, QuietHoursEnd: until, FrequencyCap: limit}
 	}
 	return p

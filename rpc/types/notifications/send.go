@@ -231,8 +231,17 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 		return shards.RenderError(ctx, err)
 	}
 
+	if plan.Digest != 0 {
+		if plan.DigestKey, err = digestKeyOf(template.Source, req.GetVariables()); err != nil {
+			return err
+		}
+	}
+
 	j.Plan = plan
-	return s.planStart(ctx, req, j)
+	if err := s.planStart(ctx, req, j); err != nil {
+		return err
+	}
+	return s.checkTimeLeft(ctx, j, maxDelayMillis)
 }
 
 // planOf returns the delivery settings of a template, with durations in milliseconds.
@@ -240,7 +249,7 @@ func planOf(t *pb.Template) *state.Plan {
 	millis := func(seconds float64) int64 { return int64(math.Ceil(seconds * 1000)) }
 	plan := &state.Plan{
 		Template: t.TemplateId, Version: t.Version, Category: t.Category, Channels: t.Channels, Priority: t.Priority, Mandatory: t.Mandatory,
-		First: t.Route == routeFirst, Digest: millis(t.DigestSeconds), Escalate: millis(t.EscalateSeconds),
+		First: t.Route == routeFirst, Digest: millis(t.DigestSeconds), Escalate: millis(t.EscalateSeconds), VariantBuckets: t.VariantBuckets,
 	}
 
 	for _, v := range t.Variants {

@@ -45,9 +45,18 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 		return nil, err
 	}
 
+	if t.DigestKey != "" && !serve.AllHaveLevel(s.node, machine.DigestKeyLevel) {
+		return nil, fmt.Errorf("%w: digest_key", fsm.ErrTooNew)
+	}
+
 	request := shards.Begin(ctx, s.node)
 
 	t = withDefaults(t)
+	if err := s.inheritVariantBuckets(ctx, t); err != nil {
+		return nil, err
+	}
+	t.Version = versionOf(t)
+
 	stored, err := shards.Next[pb.Template](ctx, request, machine.OpPutTemplate, &state.PutTemplate{Template: t})
 	if err != nil {
 		return nil, err
@@ -78,6 +87,7 @@ func checkTemplate(t *pb.Template) error {
 		c.Failf("priority 5 is sent at once, so it cannot have digest_seconds")
 	}
 
+	checkDigestKey(&c, t)
 	checkContent(&c, "content", t.Content)
 	c.AtMost("variants", len(t.Variants), maxVariants, "entries")
 	if c.Err == nil {
@@ -129,7 +139,7 @@ func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
 	}
 }
 
-// withDefaults returns a copy of the template with its defaults filled in and its version hash set.
+// withDefaults returns a copy of the template with its defaults filled in, and without the fields that the server sets.
 func withDefaults(given *pb.Template) *pb.Template {
 	t := proto.CloneOf(given)
 	t.Category, t.Route = cmp.Or(t.Category, defaultCategory), cmp.Or(t.Route, routeAll)
@@ -140,9 +150,34 @@ func withDefaults(given *pb.Template) *pb.Template {
 	}
 
 	t.Version = ""
-	hash := sha256.Sum256(shards.Call(machine.OpPutTemplate, t).Body)
-	t.Version = hex.EncodeToString(hash[:12])
+	t.VariantBuckets = 0
 	return t
+}
+
+// inheritVariantBuckets gives t the hash buckets of the template that it replaces, so that users keep their variants.
+func (s *service) inheritVariantBuckets(ctx context.Context, t *pb.Template) error {
+	if len(t.Variants) == 0 || !serve.AllHaveLevel(s.node, machine.DigestKeyLevel) {
+		return nil
+	}
+
+	current, err := shards.Do[pb.Template](ctx, s.node, machine.OpTemplate, &state.TemplateRef{Id: t.TemplateId})
+	if serve.KindOf(err) == serve.NotFound {
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	if buckets := cmp.Or(uint64(current.VariantBuckets), machine.TotalWeight(planOf(current))); buckets != machine.TotalWeight(planOf(t)) {
+		t.VariantBuckets = uint32(buckets)
+	}
+	return nil
+}
+
+// versionOf returns the version of a template whose Version is empty: a hash of its fields.
+func versionOf(t *pb.Template) string {
+	hash := sha256.Sum256(shards.Call(machine.OpPutTemplate, t).Body)
+	return hex.EncodeToString(hash[:12])
 }
 
 // warnAboutTemplate adds response warnings for a template that is valid but probably will not work as intended.

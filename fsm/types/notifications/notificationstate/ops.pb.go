@@ -2381,7 +2381,9 @@ type Receipt struct {
 	Type    Receipt_Type `protobuf:"varint,4,opt,name=type,proto3,enum=holdfast.notificationstate.v1.Receipt_Type" json:"type,omitempty"`
 	Detail  string       `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
 	// If nonzero, the receipt applies only to this attempt.
-	Attempt       uint64 `protobuf:"fixed64,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Attempt uint64 `protobuf:"fixed64,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// The receipt comes from a browser's ticket, so it must not stop a mandatory delivery. From feature level 18 on.
+	FromTicket    bool `protobuf:"varint,7,opt,name=from_ticket,json=fromTicket,proto3" json:"from_ticket,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2456,6 +2458,13 @@ func (x *Receipt) GetAttempt() uint64 {
 		return x.Attempt
 	}
 	return 0
+}
+
+func (x *Receipt) GetFromTicket() bool {
+	if x != nil {
+		return x.FromTicket
+	}
+	return false
 }
 
 type ReadLog struct {
@@ -3031,14 +3040,16 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x04gone\x18\b \x01(\v2#.holdfast.notificationstate.v1.GoneR\x04gone\"6\n" +
 	"\x04Gone\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\xc1\x02\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\"\xe2\x02\n" +
 	"\aReceipt\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x18\n" +
 	"\achannel\x18\x03 \x01(\tR\achannel\x12?\n" +
 	"\x04type\x18\x04 \x01(\x0e2+.holdfast.notificationstate.v1.Receipt.TypeR\x04type\x12\x16\n" +
 	"\x06detail\x18\x05 \x01(\tR\x06detail\x12\x18\n" +
-	"\aattempt\x18\x06 \x01(\x06R\aattempt\"\x84\x01\n" +
+	"\aattempt\x18\x06 \x01(\x06R\aattempt\x12\x1f\n" +
+	"\vfrom_ticket\x18\a \x01(\bR\n" +
+	"fromTicket\"\x84\x01\n" +
 	"\x04Type\x12\f\n" +
 	"\bACCEPTED\x10\x00\x12\r\n" +
 	"\tDELIVERED\x10\x01\x12\b\n" +

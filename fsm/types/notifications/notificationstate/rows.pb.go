@@ -585,10 +585,14 @@ type Plan struct {
 	// The zone for recipients without one.
 	Zone string `protobuf:"bytes,13,opt,name=zone,proto3" json:"zone,omitempty"`
 	// The TTL: the time from start to expiry.
-	Lifetime      int64      `protobuf:"varint,14,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
-	Variants      []*Variant `protobuf:"bytes,15,rep,name=variants,proto3" json:"variants,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Lifetime int64      `protobuf:"varint,14,opt,name=lifetime,proto3" json:"lifetime,omitempty"`
+	Variants []*Variant `protobuf:"bytes,15,rep,name=variants,proto3" json:"variants,omitempty"`
+	// A hash of the value of the template's digest key, or empty. From feature level 18 on.
+	DigestKey []byte `protobuf:"bytes,16,opt,name=digest_key,json=digestKey,proto3" json:"digest_key,omitempty"`
+	// See Template.variant_buckets. From feature level 18 on.
+	VariantBuckets uint32 `protobuf:"varint,17,opt,name=variant_buckets,json=variantBuckets,proto3" json:"variant_buckets,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *Plan) Reset() {
@@ -724,6 +728,20 @@ func (x *Plan) GetVariants() []*Variant {
 		return x.Variants
 	}
 	return nil
+}
+
+func (x *Plan) GetDigestKey() []byte {
+	if x != nil {
+		return x.DigestKey
+	}
+	return nil
+}
+
+func (x *Plan) GetVariantBuckets() uint32 {
+	if x != nil {
+		return x.VariantBuckets
+	}
+	return 0
 }
 
 type Variant struct {
@@ -968,9 +986,11 @@ type Delivery struct {
 	// The number of attempts with an unknown outcome.
 	Doubts uint32 `protobuf:"varint,16,opt,name=doubts,proto3" json:"doubts,omitempty"`
 	// When the delivery was counted toward frequency caps, or 0.
-	CountedAt     int64  `protobuf:"varint,17,opt,name=counted_at,json=countedAt,proto3" json:"counted_at,omitempty"`
-	InboxId       uint64 `protobuf:"varint,18,opt,name=inbox_id,json=inboxId,proto3" json:"inbox_id,omitempty"`
-	UpdatedAt     int64  `protobuf:"varint,19,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
+	CountedAt int64  `protobuf:"varint,17,opt,name=counted_at,json=countedAt,proto3" json:"counted_at,omitempty"`
+	InboxId   uint64 `protobuf:"varint,18,opt,name=inbox_id,json=inboxId,proto3" json:"inbox_id,omitempty"`
+	UpdatedAt int64  `protobuf:"varint,19,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
+	// The number of other digest members in the message of the last attempt. From feature level 18 on.
+	OtherMembers  uint32 `protobuf:"varint,20,opt,name=other_members,json=otherMembers,proto3" json:"other_members,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1138,6 +1158,13 @@ func (x *Delivery) GetUpdatedAt() int64 {
 	return 0
 }
 
+func (x *Delivery) GetOtherMembers() uint32 {
+	if x != nil {
+		return x.OtherMembers
+	}
+	return 0
+}
+
 // Digest lists the notifications that are sent as one.
 type Digest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1197,7 +1224,9 @@ type OpenDigest struct {
 	Id       []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	ClosesAt int64                  `protobuf:"varint,2,opt,name=closes_at,json=closesAt,proto3" json:"closes_at,omitempty"`
 	// The size of the variables of its members.
-	Bytes         uint32 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Bytes uint32 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// Until this time, the next window continues the digest if it has not been sent. From feature level 18 on.
+	KeepUntil     int64 `protobuf:"varint,4,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1249,6 +1278,13 @@ func (x *OpenDigest) GetClosesAt() int64 {
 func (x *OpenDigest) GetBytes() uint32 {
 	if x != nil {
 		return x.Bytes
+	}
+	return 0
+}
+
+func (x *OpenDigest) GetKeepUntil() int64 {
+	if x != nil {
+		return x.KeepUntil
 	}
 	return 0
 }
@@ -2222,7 +2258,7 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06active\x18\t \x01(\bR\x06active\"1\n" +
 	"\x05Owner\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
-	"\x05claim\x18\x02 \x01(\x04R\x05claim\"\xb6\x03\n" +
+	"\x05claim\x18\x02 \x01(\x04R\x05claim\"\xfe\x03\n" +
 	"\x04Plan\x12\x1a\n" +
 	"\btemplate\x18\x01 \x01(\tR\btemplate\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x1a\n" +
@@ -2239,7 +2275,10 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x05local\x18\f \x01(\bR\x05local\x12\x12\n" +
 	"\x04zone\x18\r \x01(\tR\x04zone\x12\x1a\n" +
 	"\blifetime\x18\x0e \x01(\x03R\blifetime\x12B\n" +
-	"\bvariants\x18\x0f \x03(\v2&.holdfast.notificationstate.v1.VariantR\bvariants\"K\n" +
+	"\bvariants\x18\x0f \x03(\v2&.holdfast.notificationstate.v1.VariantR\bvariants\x12\x1d\n" +
+	"\n" +
+	"digest_key\x18\x10 \x01(\fR\tdigestKey\x12'\n" +
+	"\x0fvariant_buckets\x18\x11 \x01(\rR\x0evariantBuckets\"K\n" +
 	"\aVariant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x14\n" +
@@ -2264,7 +2303,7 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\tcancelled\x18\v \x01(\bR\tcancelled\x12\x10\n" +
 	"\x03day\x18\f \x01(\rR\x03day\x12\x1a\n" +
 	"\bposition\x18\r \x01(\x04R\bposition\x12\x16\n" +
-	"\x06single\x18\x0e \x01(\bR\x06single\"\xd0\x04\n" +
+	"\x06single\x18\x0e \x01(\bR\x06single\"\xf5\x04\n" +
 	"\bDelivery\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12:\n" +
 	"\x05state\x18\x02 \x01(\x0e2$.holdfast.notificationstate.v1.StateR\x05state\x12I\n" +
@@ -2290,16 +2329,19 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"counted_at\x18\x11 \x01(\x03R\tcountedAt\x12\x19\n" +
 	"\binbox_id\x18\x12 \x01(\x04R\ainboxId\x12\x1d\n" +
 	"\n" +
-	"updated_at\x18\x13 \x01(\x03R\tupdatedAt\"A\n" +
+	"updated_at\x18\x13 \x01(\x03R\tupdatedAt\x12#\n" +
+	"\rother_members\x18\x14 \x01(\rR\fotherMembers\"A\n" +
 	"\x06Digest\x12\x18\n" +
 	"\amembers\x18\x01 \x03(\fR\amembers\x12\x1d\n" +
 	"\n" +
-	"keep_until\x18\x02 \x01(\x03R\tkeepUntil\"O\n" +
+	"keep_until\x18\x02 \x01(\x03R\tkeepUntil\"n\n" +
 	"\n" +
 	"OpenDigest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1b\n" +
 	"\tcloses_at\x18\x02 \x01(\x03R\bclosesAt\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\rR\x05bytes\"g\n" +
+	"\x05bytes\x18\x03 \x01(\rR\x05bytes\x12\x1d\n" +
+	"\n" +
+	"keep_until\x18\x04 \x01(\x03R\tkeepUntil\"g\n" +
 	"\aHistory\x12=\n" +
 	"\x06series\x18\x01 \x03(\v2%.holdfast.notificationstate.v1.SeriesR\x06series\x12\x1d\n" +
 	"\n" +

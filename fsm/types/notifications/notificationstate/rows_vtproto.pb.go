@@ -438,6 +438,22 @@ func (m *Plan) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.VariantBuckets != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.VariantBuckets))
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0x88
+	}
+	if len(m.DigestKey) > 0 {
+		i -= len(m.DigestKey)
+		copy(dAtA[i:], m.DigestKey)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.DigestKey)))
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0x82
+	}
 	if len(m.Variants) > 0 {
 		for iNdEx := len(m.Variants) - 1; iNdEx >= 0; iNdEx-- {
 			size, err := m.Variants[iNdEx].MarshalToSizedBufferVT(dAtA[:i])
@@ -773,6 +789,13 @@ func (m *Delivery) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.OtherMembers != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.OtherMembers))
+		i--
+		dAtA[i] = 0x1
+		i--
+		dAtA[i] = 0xa0
+	}
 	if m.UpdatedAt != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.UpdatedAt))
 		i--
@@ -986,6 +1009,11 @@ func (m *OpenDigest) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 	if m.unknownFields != nil {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
+	}
+	if m.KeepUntil != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.KeepUntil))
+		i--
+		dAtA[i] = 0x20
 	}
 	if m.Bytes != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Bytes))
@@ -2041,6 +2069,13 @@ func (m *Plan) SizeVT() (n int) {
 			n += 1 + l + protohelpers.SizeOfVarint(uint64(l))
 		}
 	}
+	l = len(m.DigestKey)
+	if l > 0 {
+		n += 2 + l + protohelpers.SizeOfVarint(uint64(l))
+	}
+	if m.VariantBuckets != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.VariantBuckets))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2200,6 +2235,9 @@ func (m *Delivery) SizeVT() (n int) {
 	if m.UpdatedAt != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.UpdatedAt))
 	}
+	if m.OtherMembers != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.OtherMembers))
+	}
 	n += len(m.unknownFields)
 	return n
 }
@@ -2238,6 +2276,9 @@ func (m *OpenDigest) SizeVT() (n int) {
 	}
 	if m.Bytes != 0 {
 		n += 1 + protohelpers.SizeOfVarint(uint64(m.Bytes))
+	}
+	if m.KeepUntil != 0 {
+		n += 1 + protohelpers.SizeOfVarint(uint64(m.KeepUntil))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -4052,6 +4093,59 @@ func (m *Plan) UnmarshalVT(dAtA []byte) error {
 				return err
 			}
 			iNdEx = postIndex
+		case 16:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field DigestKey", wireType)
+			}
+			var byteLen int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				byteLen |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			if byteLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + byteLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.DigestKey = append(m.DigestKey[:0], dAtA[iNdEx:postIndex]...)
+			if m.DigestKey == nil {
+				m.DigestKey = []byte{}
+			}
+			iNdEx = postIndex
+		case 17:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field VariantBuckets", wireType)
+			}
+			m.VariantBuckets = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.VariantBuckets |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -5094,6 +5188,25 @@ func (m *Delivery) UnmarshalVT(dAtA []byte) error {
 					break
 				}
 			}
+		case 20:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field OtherMembers", wireType)
+			}
+			m.OtherMembers = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.OtherMembers |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])
@@ -5315,6 +5428,25 @@ func (m *OpenDigest) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.Bytes |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 4:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field KeepUntil", wireType)
+			}
+			m.KeepUntil = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.KeepUntil |= int64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

@@ -27,7 +27,7 @@ func newTemplate(c *cli.CLI) *cobra.Command {
 		cli.RPCCommand{
 			Use: "get TEMPLATE", Short: "Show a template; -o json prints what put --file reads", Example: "  holdfast notify template get welcome -o json",
 			Method: service + "GetTemplate", Args: id, Vertical: true,
-			Columns: slices.Concat(columns, []string{"digest_seconds", "escalate_seconds", "content", "variants"}),
+			Columns: slices.Concat(columns, []string{"digest_seconds", "digest_key", "escalate_seconds", "content", "variants"}),
 		},
 		cli.RPCCommand{
 			Use: "stats TEMPLATE", Short: "Show daily counts, and compare variants", Example: "  holdfast notify template stats offer --days 7",
@@ -78,6 +78,7 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 		"category": "category that user preferences apply to (default general)", "channels as channel": "push, email, sms, voice, in_app or webhook; repeatable",
 		"priority": "1 to 5 (default 3)", "mandatory": "ignore preferences, quiet hours and caps", "route": "all (default), or first to stop at the first channel that succeeds",
 		"digest_seconds in seconds as digest": "combine a user's notifications within this window into one message", "escalate_seconds in seconds as escalate": "with priority 5: time until the next channel (default 1m)",
+		"digest_key": "name of a variable, such as post_id: only notifications with the same value share a digest",
 	})
 
 	cli.AddFlags(cmd, content, cli.Help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
