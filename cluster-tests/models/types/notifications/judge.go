@@ -35,7 +35,7 @@ const (
 // circuit breakers.
 const deliveryTimeout = 3 * time.Minute
 
-// outcome is a user's final delivery log, together with the messages that the sinks (the webhook and the inbox) received.
+// outcome is a user's final delivery log, together with the messages that the sinks (the providers and the inbox) received.
 type outcome struct {
 	log *deliveryLog
 	got map[sdk.Channel][]arrival // the messages that arrived, by channel
@@ -115,7 +115,10 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		return o, err
 	}
 
-	o.got = map[sdk.Channel][]arrival{sdk.Webhook: l.sink.arrivals(target{u.id, sdk.Webhook})}
+	o.got = map[sdk.Channel][]arrival{
+		sdk.Webhook: l.sink.arrivals(target{u.id, sdk.Webhook}),
+		sdk.SMS:     l.sink.arrivals(target{u.phone, sdk.SMS}),
+	}
 	for _, item := range inbox {
 		o.got[sdk.InApp] = append(o.got[sdk.InApp], arrival{item.ID, strings.Fields(item.Body)})
 	}
@@ -151,6 +154,11 @@ func checkUser(u *user, o outcome) models.CheckResult {
 
 	if len(o.log.entries) > maxNotifications {
 		v.addViolation(Twice, "%d sends may have had an effect", maxNotifications)
+	}
+
+	if u.routed {
+		v.checkFallback()
+		return v.CheckResult
 	}
 
 	for _, channel := range []sdk.Channel{sdk.InApp, sdk.Webhook} {

@@ -1,5 +1,5 @@
 // Package notifications tests notifications in cluster tests. A checker compares the acknowledged sends with the messages that
-// a webhook and the inboxes received, and with the users' delivery logs. It does not replay the shards' Raft logs.
+// a webhook, an SMS provider and the inboxes received, and with the users' delivery logs. It does not replay the shards' Raft logs.
 package notifications
 
 import (
@@ -25,10 +25,10 @@ const name = "notifications"
 
 // Type returns the data type.
 func Type() models.Type {
-	newLoad := func(pairs int) func() models.Load {
-		return func() models.Load { return &load{pairs: pairs, sink: &sink{got: make(map[target][]arrival)}} }
+	newLoad := func(groups int) func() models.Load {
+		return func() models.Load { return &load{groups: groups, sink: &sink{got: make(map[target][]arrival)}} }
 	}
-	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.ChaosCallers / 2)}
+	return models.Type{Name: name, ID: pb.TypeID, Machine: machine.Type, Sim: newLoad(1), Chaos: newLoad(models.ChaosCallers / 3)}
 }
 
 // The ids of the templates. The body of each message lists the send.number of every send that it delivers.
@@ -39,12 +39,19 @@ const (
 	critical = "critical"
 )
 
+const (
+	// templateDelay is the digest window, the variant delay and the escalation interval of the templates.
+	templateDelay = 500 * time.Millisecond
+	digestBody    = "{{range .items}}{{.number}} {{end}}"
+)
+
 // frequencyCap is the maximum number of webhook messages for a capped user.
 const frequencyCap = 2
 
 // load is the workload. Each step creates its own users, so that the checker knows every operation that could affect them.
 type load struct {
-	pairs          int // the number of client pairs; in each pair, one client runs deliver and the other runs stop
+	groups         int  // the number of client groups; each has one client for each of deliver, stop and fallBack
+	hasFallback    bool // the template of fallBack exists
 	sink           *sink
 	lastSendNumber atomic.Int64
 
@@ -56,12 +63,17 @@ type load struct {
 type user struct {
 	id     string
 	sends  []*send
-	capped bool // frequencyCap applies to this user
+	capped bool // the user has a frequency cap
 	// logAtStop is the user's delivery log just after a successful opt-out, cancellation or acknowledgement, or nil if it could not be
 	// read.
 	logAtStop *deliveryLog
 	// mayBeStopped is true if an opt-out, cancellation or acknowledgement may have taken effect.
 	mayBeStopped bool
+
+	// These fields are set by fallBack.
+	routed         bool
+	phone          string
+	mayHaveBounced bool
 }
 
 // send records one call of the SDK's Send method.
@@ -95,30 +107,29 @@ func (l *load) Prepare(ctx context.Context, proc *models.Process) error {
 		return err
 	}
 
-	const delay = 500 * time.Millisecond
 	channels := []sdk.Channel{sdk.InApp, sdk.Webhook}
 	content := []sdk.Content{{Body: "{{.number}}"}}
-	digest := []sdk.Content{{Body: "{{range .items}}{{.number}} {{end}}"}}
+	digest := []sdk.Content{{Body: digestBody}}
 	for _, t := range []struct {
 		id     string
 		config sdk.TemplateConfig
 	}{
 		{plain, sdk.TemplateConfig{Channels: channels, Content: content}},
-		{digested, sdk.TemplateConfig{Channels: channels, Content: digest, DigestWindow: delay}},
-		{delayed, sdk.TemplateConfig{Channels: channels, Content: content, Variants: []sdk.Variant{{Name: "later", Delay: delay}}}},
-		{critical, sdk.TemplateConfig{Channels: channels, Content: content, Priority: 5, EscalateAfter: delay}},
+		{digested, sdk.TemplateConfig{Channels: channels, Content: digest, DigestWindow: templateDelay}},
+		{delayed, sdk.TemplateConfig{Channels: channels, Content: content, Variants: []sdk.Variant{{Name: "later", Delay: templateDelay}}}},
+		{critical, sdk.TemplateConfig{Channels: channels, Content: content, Priority: 5, EscalateAfter: templateDelay}},
 	} {
 		if _, err := api.PutTemplate(ctx, t.id, t.config); err != nil {
 			return err
 		}
 	}
 
-	return nil
+	return l.prepareFallback(ctx, api, url)
 }
 
 // Callers implements models.Load.
 func (l *load) Callers() []models.Caller {
-	return slices.Repeat([]models.Caller{{Step: l.deliver}, {Step: l.stop}}, l.pairs)
+	return slices.Repeat([]models.Caller{{Step: l.deliver}, {Step: l.stop}, {Step: l.fallBack}}, l.groups)
 }
 
 func (l *load) newUsers(n int) (users []*user) {
@@ -143,7 +154,8 @@ func (l *load) send(proc *models.Process, template string, to ...*user) (*send, 
 	l.mu.Unlock()
 
 	err := proc.Do(call{fmt.Sprint("send ", s.number, " of ", template), ids[0]}, func(ctx context.Context) (any, error) {
-		sent, err := proc.Client.Notifications().Send(ctx, template, ids, &sdk.SendOptions{Variables: map[string]int64{"number": s.number}})
+		variables := map[string]int64{"number": s.number, "post": postOf(s.number)}
+		sent, err := proc.Client.Notifications().Send(ctx, template, ids, &sdk.SendOptions{Variables: variables})
 		if err == nil {
 			s.job = sent.JobID
 		}
@@ -222,13 +234,7 @@ func (l *load) stop(proc *models.Process) error {
 	case optOut:
 		err = putPreference(proc, first, sdk.Preference{Category: sdk.Any, Channel: sdk.Any, Enabled: new(false)})
 	case cancel:
-		err = proc.Do(call{"cancel", first.id}, func(ctx context.Context) (any, error) {
-			job, err := api.CancelJob(ctx, s.job)
-			if err != nil {
-				return "", err
-			}
-			return string(job.State), nil
-		})
+		err = cancelJob(proc, first, s.job)
 	case acknowledge:
 		err = proc.Do(call{"acknowledge", first.id}, func(ctx context.Context) (any, error) {
 			return nil, api.RecordEvent(ctx, s.job, first.id, "", sdk.EventAcknowledged)
@@ -236,12 +242,26 @@ func (l *load) stop(proc *models.Process) error {
 	}
 
 	for i := 0; i < len(users) && err == nil; i++ {
-		err = proc.Do(call{"log", users[i].id}, func(ctx context.Context) (_ any, err error) {
-			users[i].logAtStop, err = readLog(ctx, proc.Client, users[i].id)
-			return nil, err
-		})
+		err = recordLogAtStop(proc, users[i])
 	}
 	return err
+}
+
+func cancelJob(proc *models.Process, u *user, id string) error {
+	return proc.Do(call{"cancel", u.id}, func(ctx context.Context) (any, error) {
+		job, err := proc.Client.Notifications().CancelJob(ctx, id)
+		if err != nil {
+			return "", err
+		}
+		return string(job.State), nil
+	})
+}
+
+func recordLogAtStop(proc *models.Process, u *user) error {
+	return proc.Do(call{"log", u.id}, func(ctx context.Context) (_ any, err error) {
+		u.logAtStop, err = readLog(ctx, proc.Client, u.id)
+		return nil, err
+	})
 }
 
 // deliveryLog holds the notifications of a user.
@@ -259,7 +279,7 @@ func readLog(ctx context.Context, c *client.Client, user string) (*deliveryLog, 
 	return log, nil
 }
 
-// target is a user on one channel.
+// target is a user on one channel. For SMS, user is the phone number.
 type target struct {
 	user    string
 	channel sdk.Channel
@@ -271,7 +291,7 @@ type arrival struct {
 	numbers []string // the send numbers in the body; several for a digest
 }
 
-// sink receives webhooks. It rejects some requests, and aborts others without responding.
+// sink receives webhooks, and texts as Twilio does. It rejects some requests, and aborts others without responding.
 type sink struct {
 	mu       sync.Mutex
 	requests int
@@ -280,12 +300,7 @@ type sink struct {
 
 // ServeHTTP implements http.Handler.
 func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
-	var m struct {
-		User string `json:"user_id"`
-		Body string `json:"body"`
-	}
-
-	err := json.NewDecoder(r.Body).Decode(&m)
+	to, body, err := parseMessage(r)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 
@@ -295,11 +310,24 @@ func (s *sink) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 
-	to := target{m.User, sdk.Webhook}
-	s.got[to] = append(s.got[to], arrival{r.Header.Get("Webhook-Id"), strings.Fields(m.Body)})
+	s.got[to] = append(s.got[to], arrival{r.Header.Get("Webhook-Id"), strings.Fields(body)})
 	if s.requests%31 == 0 {
 		panic(http.ErrAbortHandler)
 	}
+}
+
+func parseMessage(r *http.Request) (to target, body string, _ error) {
+	if strings.HasSuffix(r.URL.Path, "/Messages.json") {
+		err := r.ParseForm()
+		return target{r.PostForm.Get("To"), sdk.SMS}, r.PostForm.Get("Body"), err
+	}
+
+	var m struct {
+		User string `json:"user_id"`
+		Body string `json:"body"`
+	}
+	err := json.NewDecoder(r.Body).Decode(&m)
+	return target{m.User, sdk.Webhook}, m.Body, err
 }
 
 func (s *sink) arrivals(to target) []arrival {
