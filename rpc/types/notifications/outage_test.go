@@ -485,6 +485,9 @@ func TestDeviceStaysWithItsProviderWhenAnotherIsAdded(t *testing.T) {
 		n.sendTo(users, 3)
 		n.settle()
 		n.wantStates(users[0], "push sent")
+
+		warning := at(n.call("DELETE", "/notification-providers/google", ""), "warnings.0")
+		n.want("deleting its provider warns that it moves", strings.Contains(warning, `now use "dev"`), true)
 	})
 }
 

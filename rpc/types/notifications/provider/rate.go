@@ -94,7 +94,9 @@ func (r *rateLimiter) fetch(ctx context.Context) error {
 	r.remaining = decision.RemainingQuota
 	switch {
 	case decision.Allowed:
-		r.tokens, r.batch, r.fetchedAt = size, size, time.Now()
+		r.tokens = size
+		r.batch = size
+		r.fetchedAt = time.Now()
 	case size > 1: // another node has taken tokens meanwhile
 		r.batch = 0
 	case decision.RetryAfter <= 0 || decision.RetryAfter > maxTokenWait.Seconds():

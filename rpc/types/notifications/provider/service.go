@@ -1,9 +1,11 @@
 package provider
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"fmt"
+	"slices"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
@@ -183,7 +185,31 @@ func (s *Set) Delete(ctx context.Context, req *pb.ProviderRequest) (*pb.Accepted
 	if err := check.Name("name", req.Name, maxName); err != nil {
 		return nil, err
 	}
-	return &pb.Accepted{}, s.settings.Delete(ctx, req.Name)
+
+	successor := s.successorOf(req.Name)
+	if err := s.settings.Delete(ctx, req.Name); err != nil {
+		return nil, err
+	}
+
+	if successor != nil {
+		serve.Warnf(ctx, "devices that were registered without a provider now use %q, which must have the same project or key", successor.Config.Name)
+	}
+	return &pb.Accepted{}, nil
+}
+
+// successorOf returns the provider that becomes the default for devices if the named provider is deleted, or nil if no device moves.
+func (s *Set) successorOf(name string) *Provider {
+	p := s.Named(name)
+	if p == nil || !slices.Contains([]string{channel.FCM, channel.APNs, channel.WebPush}, p.Config.Kind) {
+		return nil
+	}
+
+	byAge := s.OfKind(p.Config.Kind)
+	slices.SortStableFunc(byAge, func(a, b *Provider) int { return cmp.Compare(a.sequence, b.sequence) })
+	if len(byAge) < 2 || byAge[0] != p {
+		return nil
+	}
+	return byAge[1]
 }
 
 // Cap returns the cap on the number of providers.
