@@ -345,9 +345,10 @@ func TestTextsProbeFailingProviderOneAtATime(t *testing.T) {
 		s.set(always(reply{}))
 		n.advance(time.Minute)
 
-		// Five texts open the circuit breaker, and its backoff allows three probes in ten seconds.
-		if lost, doubled := s.tally(users); lost > 5+3 || doubled > 0 {
-			n.t.Errorf("got %d lost and %d doubled texts, want at most 8 and none", lost, doubled)
+		// Five texts open the circuit breaker, and four more can start before the last of them fails. The backoff then allows three
+		// probes in ten seconds.
+		if lost, doubled := s.tally(users); lost > 5+4+3 || doubled > 0 {
+			n.t.Errorf("got %d lost and %d doubled texts, want at most 12 and none", lost, doubled)
 		}
 	})
 }
