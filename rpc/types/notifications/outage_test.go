@@ -395,6 +395,16 @@ func TestDeadAddressesAmongWorkingOnesAreGivenUp(t *testing.T) {
 	})
 }
 
+func TestManyOptOutsAreNotAnOutage(t *testing.T) {
+	withProtocol(t, protocols["sms"], 10, func(n *node, s *standIn, users []string) {
+		s.set(always(reply{status: 400, body: `{"code": 21610}`}))
+		job := n.sendTo(users, 3)
+		n.advance(time.Second)
+		n.want("failed", at(n.status(job), "deliveries.0.failed"), len(users))
+		n.wantBreakerOpen(false)
+	})
+}
+
 func TestRejectedMailsFailOverWhateverTheReplySays(t *testing.T) {
 	mail := protocols["mail"]
 	for _, resp := range []reply{mail.misconfigured[0], mail.overQuota, mail.gone} {

@@ -98,7 +98,12 @@ const (
 	ScopeProvider
 	// ScopeLocal means that this node did not send the message, so the failure says nothing about the provider.
 	ScopeLocal
+	// ScopeOptOut means that the recipient has opted out at the provider, which neither a setting nor an outage can cause.
+	ScopeOptOut
 )
+
+// MayBeProvider reports whether a failure with this scope can be the provider's fault.
+func (s Scope) MayBeProvider() bool { return s != ScopeLocal && s != ScopeOptOut }
 
 // Result describes an attempt.
 type Result struct {

@@ -117,6 +117,11 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 	case resp.Status == http.StatusNotFound: // the URL or the account is wrong
 		result.Outcome = Retry
 	}
+
+	const repliedStop = 21610
+	if body.Code == repliedStop {
+		result.Scope = ScopeOptOut
+	}
 }
 
 // IsGoneCode reports whether a Twilio error code means that a number is unsubscribed, invalid or not mobile.

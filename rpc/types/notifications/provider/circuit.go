@@ -174,7 +174,7 @@ func (permit Permit) Cancel() {
 
 // Record updates the circuit breaker and the provider's delivery status with the result of an attempt for a user.
 func (permit Permit) Record(user string, result channel.Result) {
-	if result.Scope == channel.ScopeLocal {
+	if !result.Scope.MayBeProvider() {
 		permit.Cancel()
 		return
 	}

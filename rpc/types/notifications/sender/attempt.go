@@ -193,7 +193,7 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 // shouldRetryRejection reports whether a permanent error must be treated as a temporary one, because the provider may be at fault and
 // not the message or its address. It can block for a while; see provider.Permit.ConfirmRejection.
 func (t *term) shouldRetryRejection(d *delivery, o option, result channel.Result) bool {
-	if !result.Outcome.IsPermanent() || result.Scope == channel.ScopeLocal {
+	if !result.Outcome.IsPermanent() || !result.Scope.MayBeProvider() {
 		return false
 	}
 
