@@ -34,6 +34,8 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 	noError(t, os.WriteFile(file, []byte(shell.Must(t, "notify", "template", "get", "parcels", "-o", "json")), 0o600))
 	expect("template put copy --file "+file, "copy", cli.ExitOK)
 	expect("template list --category general", `copy general`, cli.ExitOK)
+	expect("template put rich --channel push --push-title T --link /a --data k=v --badge 1 --from a@example.com --header X-A=b", "rich", cli.ExitOK)
+	expect("template get rich -o json", `"name": "X-A"`, cli.ExitOK)
 	expect("profile put ann --email ann@example.com --attribute plan=pro", "ann@example.com", cli.ExitOK)
 
 	expect("send parcels --user ann --var name=Ann", `no variable "order"`, cli.ExitUsage)

@@ -30,7 +30,7 @@ var unsubscribePage = template.Must(template.New("").Parse(`<!doctype html>
 <title>Unsubscribe</title>
 <main>
 {{if .Done}}<h1>You are unsubscribed</h1>
-<p>You will get no more messages about “{{.Category}}” by {{.Channel}}.</p>
+<p>You will get no more messages about “{{.Category}}” by {{.Channel}}, apart from essential ones such as security notices.</p>
 {{else}}<h1>Unsubscribe</h1>
 <form method="post">
 <p>Stop the messages about “{{.Category}}” by {{.Channel}}?</p>

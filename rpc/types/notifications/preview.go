@@ -3,7 +3,7 @@ package notifications
 import (
 	"cmp"
 	"context"
-	"slices"
+	netmail "net/mail"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
@@ -46,25 +46,28 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 
 	plan := planOf(template.Source)
 	variant := machine.VariantOf(plan, req.UserId)
-	out, err := template.Render(ctx, render.Input{
-		Variant: variant.GetName(), Language: user.Profile.GetLanguage(), Variables: [][]byte{variables}, WithHTML: slices.Contains(plan.Channels, pb.Email),
+	in := render.Input{
+		Variant: variant.GetName(), Language: user.Profile.GetLanguage(), Variables: [][]byte{variables},
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
-	})
-	if err != nil {
-		return nil, shards.RenderError(ctx, err)
 	}
 
-	resp := &pb.NotificationPreview{Variant: variant.GetName(), Language: out.Language}
+	resp := &pb.NotificationPreview{Variant: variant.GetName()}
 	due := at + variant.GetDelay() + plan.Digest
 	for _, name := range plan.Channels {
+		in.Channel = name
+		out, err := template.Render(ctx, in)
+		if err != nil {
+			return nil, shards.RenderError(ctx, err)
+		}
+		resp.Language = out.Language
+
 		d := &pb.PreviewDelivery{
 			Channel: name, Title: out.Title, Body: out.Body, DueAt: timestamp(s.sender.AfterQuietHours(due, plan, user, name)),
 			Skipped: machine.SkipReason(user, plan, name),
+			Link:    out.Link, Data: out.Data, Image: out.Image, Sound: out.Sound, Badge: out.Badge,
+			Html: out.HTML, From: showMailbox(out.From), ReplyTo: showMailbox(out.ReplyTo), Headers: out.Headers,
 		}
 
-		if name == pb.Email {
-			d.Html = out.HTML
-		}
 		if d.Skipped == "" && !s.sender.HasProvider(user, name) {
 			d.Skipped = machine.ReasonNoProvider
 		}
@@ -75,4 +78,15 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 	}
 
 	return resp, nil
+}
+
+// showMailbox returns a mailbox as a mail client shows it, or "" for nil.
+func showMailbox(mailbox *netmail.Address) string {
+	switch {
+	case mailbox == nil:
+		return ""
+	case mailbox.Name == "":
+		return mailbox.Address
+	}
+	return mailbox.Name + " <" + mailbox.Address + ">"
 }

@@ -125,7 +125,10 @@ func (n *node) webhook(name, ratePolicy string) *httpServer {
 		mac := hmac.New(sha256.New, key)
 		fmt.Fprintf(mac, "%s.%s.%s", r.Header.Get("Webhook-Id"), r.Header.Get("Webhook-Timestamp"), r.body)
 		n.want("Webhook-Signature", r.Header.Get("Webhook-Signature"), "v1,"+base64.StdEncoding.EncodeToString(mac.Sum(nil)))
-		n.want("the fields of a webhook", slices.Sorted(maps.Keys(r.json())), "[body job_id title user_id]")
+		fields := r.json()
+		delete(fields, "link") // optional
+		delete(fields, "data")
+		n.want("the fields of a webhook", slices.Sorted(maps.Keys(fields)), "[body job_id title user_id]")
 	})
 }
 
@@ -231,13 +234,23 @@ func (n *node) fcm() *httpServer {
 		var body struct {
 			Message struct {
 				Token        string
-				Notification struct{ Title, Body string }
+				Notification struct{ Title, Body, Image string }
 				Data         map[string]string
 				Android      struct {
 					Priority, TTL string
-					Notification  struct{ Tag string }
+					Notification  struct {
+						Tag, Sound string
+						Count      int `json:"notification_count"`
+					}
 				}
-				APNs struct{ Headers map[string]string }
+				APNs struct {
+					Headers map[string]string
+					Payload object
+					Options struct{ Image string } `json:"fcm_options"`
+				}
+				Webpush struct {
+					Options struct{ Link string } `json:"fcm_options"`
+				}
 			}
 		}
 

@@ -227,7 +227,7 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 	if plan.Lifetime = cmp.Or(lifetime, maxDelayMillis+machine.Day); plan.Lifetime <= maxDelayMillis {
 		return serve.Invalidf("expires_in must be above %v seconds, for which the template's digest or variants hold a notification back", serve.Seconds(maxDelayMillis))
 	}
-	if err := template.Check(ctx, variables, slices.Contains(plan.Channels, pb.Email)); err != nil {
+	if err := template.Check(ctx, variables, plan.Channels); err != nil {
 		return shards.RenderError(ctx, err)
 	}
 

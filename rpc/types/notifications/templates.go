@@ -41,7 +41,13 @@ func (s *service) putTemplate(ctx context.Context, t *pb.Template) (*pb.Template
 	if err := checkTemplate(t); err != nil {
 		return nil, err
 	}
+	if err := s.checkContentLevel(t); err != nil {
+		return nil, err
+	}
 	if err := s.templates.Check(ctx, t); err != nil {
+		return nil, err
+	}
+	if err := s.authorizeSenders(ctx, t); err != nil {
 		return nil, err
 	}
 
@@ -89,6 +95,7 @@ func checkTemplate(t *pb.Template) error {
 
 	checkDigestKey(&c, t)
 	checkContent(&c, "content", t.Content)
+	c.AtMost("the template", countNamedFields(t), maxNamedFieldsPerTemplate, "data entries and headers")
 	c.AtMost("variants", len(t.Variants), maxVariants, "entries")
 	if c.Err == nil {
 		checkVariants(&c, t.Variants)
@@ -101,21 +108,6 @@ func checkLabel(what, label string) error {
 		return serve.Invalidf("%s must not be *", what)
 	}
 	return check.Name(what, label, maxLabelBytes)
-}
-
-func checkContent(c *check.Fields, field string, all []*pb.Content) {
-	c.AtMost(field, len(all), maxLanguages, "languages")
-	for i, content := range all {
-		path := fmt.Sprintf("%s[%d]", field, i)
-		c.Add(serve.CheckLongText(path+".language", content.Language, maxLabelBytes))
-		c.Add(serve.CheckLongText(path+".title", content.Title, maxTemplateBytes))
-		c.Add(serve.CheckLongText(path+".body", content.Body, maxTemplateBytes))
-		c.Add(serve.CheckLongText(path+".html", content.Html, maxTemplateBytes))
-
-		if content.Title == "" && content.Body == "" && content.Html == "" {
-			c.Failf("%s needs a title, a body or html", path)
-		}
-	}
 }
 
 func checkVariants(c *check.Fields, variants []*pb.TemplateVariant) {
@@ -182,11 +174,7 @@ func versionOf(t *pb.Template) string {
 
 // warnAboutTemplate adds response warnings for a template that is valid but probably will not work as intended.
 func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
-	contents := slices.Clone(t.Content)
-	for _, v := range t.Variants {
-		contents = append(contents, v.Content...)
-	}
-
+	contents := contentsOf(t)
 	for _, name := range t.Channels {
 		kinds := []string{channel.KindFor(name)}
 		if name == pb.Push {
@@ -195,12 +183,15 @@ func (s *service) warnAboutTemplate(ctx context.Context, t *pb.Template) {
 		if name != pb.InApp && !slices.ContainsFunc(kinds, func(kind string) bool { return len(s.providers.OfKind(kind)) > 0 }) {
 			serve.Warnf(ctx, "the channel %s has no provider, so its deliveries are skipped: add one of the kind %s", name, serve.JoinWords(kinds, "or"))
 		}
-		if name != pb.Email && slices.ContainsFunc(contents, func(c *pb.Content) bool { return c.Title == "" && c.Body == "" }) {
-			serve.Warnf(ctx, "only mail uses html, so messages on the channel %s would be empty: add a body", name)
+		if slices.ContainsFunc(contents, func(c *pb.Content) bool { return !hasTextFor(c, name) }) {
+			serve.Warnf(ctx, "html, sms and push each apply to only one channel, so messages on the channel %s would be empty: add a body", name)
 		}
 	}
 
-	if t.DigestSeconds != 0 && slices.ContainsFunc(contents, func(c *pb.Content) bool { return !strings.Contains(c.Title+c.Body+c.Html, "items") }) {
+	ignoresItems := func(c *pb.Content) bool {
+		return !strings.Contains(c.Title+c.Body+c.Html+c.Sms+c.Push.GetTitle()+c.Push.GetBody(), "items")
+	}
+	if t.DigestSeconds != 0 && slices.ContainsFunc(contents, ignoresItems) {
 		serve.Warnf(ctx, "a digest shows only its last notification unless its text uses .items, as in {{range .items}}")
 	}
 }

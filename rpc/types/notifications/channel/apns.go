@@ -76,11 +76,6 @@ func (t *apns) providerToken() (string, error) {
 	return token, err
 }
 
-func apnsPayload(m *Message) []byte {
-	alert := map[string]string{"title": m.Title, "body": m.Body}
-	return marshal(map[string]any{"aps": map[string]any{"alert": alert}, "job_id": m.JobID})
-}
-
 // Fits implements Transport.
 func (*apns) Fits(m *Message) bool { return len(apnsPayload(m)) <= maxPushBytes }
 

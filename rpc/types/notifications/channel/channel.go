@@ -47,6 +47,7 @@ type Message struct {
 	Title, Body string
 	HTML        string
 	Language    string
+	Extras
 	// UserLanguage is the language in the recipient's profile, which may have a region that Language lacks.
 	UserLanguage string
 	// Address is an e-mail address, a phone number, a device's push token or the endpoint of a Web Push subscription.

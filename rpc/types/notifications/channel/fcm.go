@@ -5,7 +5,6 @@ import (
 	"context"
 	"crypto/rsa"
 	"crypto/x509"
-	"encoding/hex"
 	"encoding/json"
 	"encoding/pem"
 	"errors"
@@ -119,8 +118,10 @@ func (t *fcm) accessToken(ctx context.Context, rejected string) (string, error) 
 	return t.token.AccessToken, nil
 }
 
-// Fits implements Transport.
-func (*fcm) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxPushBytes }
+// Fits implements Transport. FCM forwards messages for Apple devices to APNs, so they must be within both limits.
+func (*fcm) Fits(m *Message) bool {
+	return max(len(marshal(fcmPayload(m))), len(apnsPayload(m))) <= maxPushBytes
+}
 
 // Send implements Transport.
 func (t *fcm) Send(ctx context.Context, m *Message) Result {
@@ -141,20 +142,7 @@ func (t *fcm) send(ctx context.Context, m *Message, rejected string) (_ Result, 
 		return resultf(Retry, "cannot get an access token: %v", err).withScope(ScopeProvider), ""
 	}
 
-	id := hex.EncodeToString(m.ID[:])
-	priority := "NORMAL"
-	if m.Priority >= 4 {
-		priority = "HIGH"
-	}
-
-	type object = map[string]any
-	body := marshal(object{"message": object{
-		"token": m.Address, "notification": object{"title": m.Title, "body": m.Body}, "data": object{"job_id": m.JobID},
-		// With the tag and the collapse id, a device shows a repeated message only once.
-		"android": object{"priority": priority, "ttl": fmt.Sprint(secondsLeft(m), "s"), "notification": object{"tag": id}},
-		"apns":    object{"headers": object{"apns-collapse-id": id, "apns-expiration": fmt.Sprint(m.Expires.Unix())}},
-	}})
-
+	body := marshal(object{"message": fcmMessage(m)})
 	header := http.Header{"Authorization": {"Bearer " + token}, "Content-Type": {"application/json"}}
 	return t.post(ctx, m, t.url, header, body, classifyFCM), token
 }

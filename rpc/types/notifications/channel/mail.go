@@ -2,6 +2,7 @@ package channel
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"encoding/hex"
 	"errors"
@@ -34,27 +35,36 @@ func MailAddress(address string) (string, error) {
 // compose encodes a message as a MIME mail. Both addresses must have been validated by MailAddress.
 func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
-	if err := errors.Join(msg.From(from.String()), msg.To(to)); err != nil {
+	if err := errors.Join(msg.From(cmp.Or(m.From, from).String()), msg.To(to)); err != nil {
 		return nil, err
 	}
 
 	// The Message-ID uses a fixed domain instead of the sender's, so that it is the same if the mail is retried through another provider.
 	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
-	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeSubject(m.Title))
+	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeHeader(m.Title))
 	msg.SetGenHeader("Auto-Submitted", "auto-generated") // suppresses out-of-office replies (RFC 3834)
 	if m.Unsubscribe != "" {
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribe, "<"+m.Unsubscribe+">")
 		msg.SetGenHeaderPreformatted(mail.HeaderListUnsubscribePost, "List-Unsubscribe=One-Click")
 	}
 
+	if m.ReplyTo != nil {
+		msg.SetGenHeaderPreformatted("Reply-To", m.ReplyTo.String())
+	}
+	for name, value := range m.Headers {
+		msg.SetGenHeaderPreformatted(mail.Header(name), encodeHeader(value))
+	}
+
+	plain := lineBreaks.Replace(m.Body)
+	html := lineBreaks.Replace(m.HTML)
 	switch {
-	case m.HTML == "":
-		msg.SetBodyString(mail.TypeTextPlain, m.Body)
-	case m.Body == "":
-		msg.SetBodyString(mail.TypeTextHTML, m.HTML)
+	case html == "":
+		msg.SetBodyString(mail.TypeTextPlain, plain)
+	case plain == "":
+		msg.SetBodyString(mail.TypeTextHTML, html)
 	default:
-		msg.SetBodyString(mail.TypeTextPlain, m.Body)
-		msg.AddAlternativeString(mail.TypeTextHTML, m.HTML)
+		msg.SetBodyString(mail.TypeTextPlain, plain)
+		msg.AddAlternativeString(mail.TypeTextHTML, html)
 	}
 
 	var text bytes.Buffer
@@ -62,23 +72,27 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	return text.Bytes(), err
 }
 
-// encodeSubject encodes a title so that every mail client decodes it unchanged. go-mail's own encoding is not enough: it does not wrap a
-// word that is too long for a header line, or escape a title that looks like an RFC 2047 encoded word.
-func encodeSubject(title string) string {
+// lineBreaks converts all line breaks to CRLF. After a bare CR and a non-ASCII character, Go's quoted-printable encoder would drop the
+// next line break.
+var lineBreaks = strings.NewReplacer("\r\n", "\r\n", "\r", "\r\n", "\n", "\r\n")
+
+// encodeHeader encodes a value so that every mail client decodes it unchanged. go-mail's own encoding is not enough: it does not wrap a
+// word that is too long for a header line, or escape a value that looks like an RFC 2047 encoded word.
+func encodeHeader(value string) string {
 	const maxPlain, wordBytes = 900, 39 // 39 bytes encode to a word that fits on the "Subject: " line (RFC 2047, section 2)
-	isPlain := !strings.ContainsFunc(title, func(r rune) bool { return r > '~' }) && !strings.Contains(title, "=?")
-	if isPlain && len(title) <= maxPlain {
-		return title
+	isPlain := !strings.ContainsFunc(value, func(r rune) bool { return r > '~' }) && !strings.Contains(value, "=?")
+	if isPlain && len(value) <= maxPlain {
+		return value
 	}
 
 	var words []string
-	for title != "" {
-		end := min(len(title), wordBytes)
-		for end < len(title) && !utf8.RuneStart(title[end]) {
+	for value != "" {
+		end := min(len(value), wordBytes)
+		for end < len(value) && !utf8.RuneStart(value[end]) {
 			end--
 		}
-		words = append(words, "=?UTF-8?B?"+base64.StdEncoding.EncodeToString([]byte(title[:end]))+"?=")
-		title = title[end:]
+		words = append(words, "=?UTF-8?B?"+base64.StdEncoding.EncodeToString([]byte(value[:end]))+"?=")
+		value = value[end:]
 	}
 
 	return strings.Join(words, "\r\n ")

@@ -44,11 +44,13 @@ func (t *webhookTransport) Send(ctx context.Context, m *Message) Result {
 	}
 
 	body := marshal(struct {
-		JobID  string `json:"job_id"`
-		UserID string `json:"user_id"`
-		Title  string `json:"title"`
-		Body   string `json:"body"`
-	}{m.JobID, m.UserID, m.Title, m.Body})
+		JobID  string            `json:"job_id"`
+		UserID string            `json:"user_id"`
+		Title  string            `json:"title"`
+		Body   string            `json:"body"`
+		Link   string            `json:"link,omitempty"`
+		Data   map[string]string `json:"data,omitempty"`
+	}{m.JobID, m.UserID, m.Title, m.Body, m.Link, m.Data})
 
 	resp, err := t.sender.Post(ctx, t.endpoint, webhook.Message{ID: "msg_" + hex.EncodeToString(m.ID[:]), Body: body})
 	return resultOf(resp, err, func(resp webhook.Response, result *Result) {

@@ -146,10 +146,6 @@ func PushService(p *pb.Provider, endpoint string) string {
 	return ""
 }
 
-func webPushPayload(m *Message) []byte {
-	return marshal(map[string]string{"job_id": m.JobID, "title": m.Title, "body": m.Body})
-}
-
 // Fits implements Transport.
 func (*webPush) Fits(m *Message) bool { return len(webPushPayload(m)) <= maxWebPushBytes }
 

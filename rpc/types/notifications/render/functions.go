@@ -1,10 +1,10 @@
 package render
 
 import (
+	"cmp"
 	"errors"
 	"fmt"
 	"maps"
-	"net/url"
 	"regexp"
 	"slices"
 	"strconv"
@@ -15,12 +15,13 @@ import (
 )
 
 // functions returns the functions that templates can call. The built-in functions that build strings are replaced with
-// size-limited versions.
+// size-limited versions, and those that compare or slice with versions that suit JSON values.
 func (p *program) functions() map[string]any {
 	return map[string]any{
 		"plural": p.plural, "track": p.track, "attribute": p.attribute, "unsubscribe": p.unsubscribe, "printf": p.printf,
 		"print": p.limited(fmt.Sprint), "println": p.limited(fmt.Sprintln),
 		"html": p.limited(template.HTMLEscaper), "js": p.limited(template.JSEscaper), "urlquery": p.limited(template.URLQueryEscaper),
+		"eq": equalsAny, "ne": differs, "lt": ordered(-1), "le": ordered(-1, 0), "gt": ordered(1), "ge": ordered(0, 1), "slice": slice,
 	}
 }
 
@@ -58,7 +59,7 @@ func (p *program) charge(times int, values ...any) error {
 // limited wraps a string-building function so that its arguments count against the budget and its result is size-checked.
 func (p *program) limited(build func(...any) string) func(...any) (string, error) {
 	return func(values ...any) (string, error) {
-		if err := p.charge(1, values...); err != nil {
+		if err := cmp.Or(checkPrintable(values...), p.charge(1, values...)); err != nil {
 			return "", err
 		}
 		return checkBuilt(build(values...))
@@ -98,23 +99,53 @@ func (p *program) printf(format string, values ...any) (string, error) {
 		}
 	}
 
-	if err := p.charge(1, format); err != nil {
+	if err := cmp.Or(checkPrintable(values...), p.charge(1, format)); err != nil {
 		return "", err
 	}
 
-	// JSON does not distinguish 5 from 5.0, so convert an integer to a float if its verb expects one, as %.2f does.
 	next := 0
 	for _, v := range verb.FindAllString(format, -1) {
-		if v[len(v)-1] == '%' || next == len(values) {
-			continue
+		if letter := v[len(v)-1]; letter != '%' && next < len(values) {
+			values[next] = convertForVerb(values[next], letter)
+			next++
 		}
-		if n, whole := values[next].(int64); whole && strings.ContainsAny(v[len(v)-1:], "eEfFgG") {
-			values[next] = float64(n)
-		}
-		next++
 	}
 
-	return checkBuilt(fmt.Sprintf(format, values...))
+	text := fmt.Sprintf(format, values...)
+	if strings.Contains(text, formatMarker) && !fitsFormat(format, values) {
+		return "", errFormat
+	}
+	return checkBuilt(text)
+}
+
+// convertForVerb converts an integer to the type that a verb expects. JSON does not distinguish 5 from 5.0, so a verb that prints
+// fractions, such as %.2f or %s, must print integers too.
+func convertForVerb(value any, letter byte) any {
+	n, _ := numberOf(value)
+	switch {
+	case n.isInteger && strings.IndexByte("eEfFgG", letter) >= 0:
+		return n.float
+	case n.isInteger && strings.IndexByte("sq", letter) >= 0:
+		return strconv.FormatInt(n.integer, 10)
+	}
+	return value
+}
+
+// formatMarker begins what package fmt prints for a wrong verb, or for a missing or extra value.
+const formatMarker = "%!"
+
+const errFormat = valueError("has a format that does not fit its values")
+
+// fitsFormat reports whether fmt can format the values. It leaves out the strings and the literal percent signs, which may contain
+// formatMarker by coincidence.
+func fitsFormat(format string, values []any) bool {
+	blanked := slices.Clone(values)
+	for i, value := range values {
+		if _, isText := value.(string); isText {
+			blanked[i] = ""
+		}
+	}
+	return !strings.Contains(fmt.Sprintf(strings.ReplaceAll(format, "%%", ""), blanked...), formatMarker)
 }
 
 func (p *program) attribute(name string, fallback ...string) string {
@@ -127,19 +158,20 @@ func (p *program) attribute(name string, fallback ...string) string {
 }
 
 func (p *program) unsubscribe() (string, error) {
+	if p.input.Unsubscribe == nil && p.isHTML {
+		return "#", nil // an attribute without quotes must not be empty
+	}
 	if p.input.Unsubscribe == nil {
 		return "", nil
 	}
+
 	link := p.input.Unsubscribe()
 	return link, p.charge(1, link)
 }
 
-const maxTrackedURLBytes = 2048
-
 func (p *program) track(target string) (string, error) {
-	u, err := url.Parse(target)
-	if err != nil || (u.Scheme != "http" && u.Scheme != "https") || u.Host == "" || len(target) > maxTrackedURLBytes {
-		return "", fmt.Errorf("track needs an http or https URL of up to %d bytes", maxTrackedURLBytes)
+	if !isWebURL(target) || len(target) > maxURLBytes {
+		return "", fmt.Errorf("track needs an http or https URL of up to %d bytes", maxURLBytes)
 	}
 	if p.input.Track != nil {
 		target = p.input.Track(target)

@@ -18,9 +18,10 @@ const (
 )
 
 // instrument validates the parse trees of a text, including branches that may never run, and inserts calls that count steps (loop
-// iterations and template calls) at run time. escaping estimates how many bytes of source html/template will read to escape the templates.
-func instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
-	w := walker{trees: trees, done: make(map[string]*cost)}
+// iterations and template calls) and check printed values at run time. escaping estimates how many bytes of source html/template will read
+// to escape the templates.
+func (p *program) instrument(trees map[string]*parse.Tree) (escaping float64, _ error) {
+	w := walker{program: p, trees: trees, done: make(map[string]*cost)}
 	for _, name := range slices.Sorted(maps.Keys(trees)) {
 		if len(trees) > maxDefinedTemplates+1 {
 			w.tree = trees[name]
@@ -52,10 +53,11 @@ func (c *cost) add(others ...cost) {
 
 // walker traverses the parse trees of a text to validate them, estimate their cost and instrument them.
 type walker struct {
-	trees map[string]*parse.Tree
-	done  map[string]*cost // nil for a template that is being visited
-	tree  *parse.Tree      // the template being visited
-	err   error            // the first error
+	program *program
+	trees   map[string]*parse.Tree
+	done    map[string]*cost // nil for a template that is being visited
+	tree    *parse.Tree      // the template being visited
+	err     error            // the first error
 }
 
 func (w *walker) failf(n parse.Node, format string, args ...any) {
@@ -118,6 +120,7 @@ func (w *walker) list(list *parse.ListNode) (c cost) {
 			c.escaping += float64(len(n.Text))
 		case *parse.ActionNode:
 			c.add(w.pipe(n.Pipe))
+			w.insertPrintableCall(n)
 		case *parse.IfNode:
 			c.add(w.pipe(n.Pipe), w.list(n.List), w.list(n.ElseList))
 		case *parse.WithNode:
@@ -158,6 +161,10 @@ func (w *walker) pipe(pipe *parse.PipeNode) (c cost) {
 
 func (w *walker) argument(node parse.Node) cost {
 	switch n := node.(type) {
+	case *parse.IdentifierNode:
+		if n.Ident == "unsubscribe" {
+			w.program.callsUnsubscribe = true
+		}
 	case *parse.PipeNode:
 		return w.pipe(n)
 	case *parse.ChainNode: // such as (index . "a").b
@@ -170,21 +177,46 @@ func (w *walker) argument(node parse.Node) cost {
 	return cost{size: size, escaping: float64(size)}
 }
 
+// command returns a call of a function with integer arguments.
+func (w *walker) command(at parse.Pos, function string, arguments ...int) *parse.CommandNode {
+	call := &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{parse.NewIdentifier(function).SetTree(w.tree).SetPos(at)}}
+	for _, n := range arguments {
+		call.Args = append(call.Args, &parse.NumberNode{NodeType: parse.NodeNumber, Pos: at, IsInt: true, Int64: int64(n), Text: fmt.Sprint(n)})
+	}
+	return call
+}
+
+// calls returns a predicate for the commands that call one of the given functions.
+func calls(functions ...string) func(*parse.CommandNode) bool {
+	return func(command *parse.CommandNode) bool {
+		name, isCall := command.Args[0].(*parse.IdentifierNode)
+		return isCall && slices.Contains(functions, name.Ident)
+	}
+}
+
 // insertLoopCall appends "| loop" to the pipeline of a range.
 func (w *walker) insertLoopCall(pipe *parse.PipeNode) {
-	at := pipe.Position()
-	name := parse.NewIdentifier(loopFunction).SetTree(w.tree).SetPos(at)
-	pipe.Cmds = append(pipe.Cmds, &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{name}})
+	pipe.Cmds = append(pipe.Cmds, w.command(pipe.Position(), loopFunction))
+}
+
+// insertPrintableCall appends "| printable INDEX" to an action that prints a value.
+func (w *walker) insertPrintableCall(n *parse.ActionNode) {
+	// html/template allows html and urlquery only at the end of a pipeline. They check their arguments themselves.
+	last := n.Pipe.Cmds[len(n.Pipe.Cmds)-1]
+	if len(n.Pipe.Decl) > 0 || calls("html", "urlquery")(last) {
+		return
+	}
+
+	index := len(w.program.actions)
+	w.program.actions = append(w.program.actions, action{tree: w.tree, node: n, source: n.String()})
+	n.Pipe.Cmds = append(n.Pipe.Cmds, w.command(n.Position(), printableFunction, index))
 }
 
 // insertStepCall puts {{$_ := step SIZE}} at the beginning of a list. A variable declaration prints nothing, so it does not affect the
 // output or HTML escaping.
 func (w *walker) insertStepCall(list *parse.ListNode, size int) {
 	at := list.Position()
-	call := &parse.CommandNode{NodeType: parse.NodeCommand, Pos: at, Args: []parse.Node{
-		parse.NewIdentifier(stepFunction).SetTree(w.tree).SetPos(at),
-		&parse.NumberNode{NodeType: parse.NodeNumber, Pos: at, IsInt: true, Int64: int64(size), Text: fmt.Sprint(size)},
-	}}
+	call := w.command(at, stepFunction, size)
 
 	result := &parse.VariableNode{NodeType: parse.NodeVariable, Pos: at, Ident: []string{"$ "}} // the space prevents clashes
 	pipe := &parse.PipeNode{NodeType: parse.NodePipe, Pos: at, Decl: []*parse.VariableNode{result}, Cmds: []*parse.CommandNode{call}}

@@ -1,4 +1,4 @@
-// Package render renders templates and variables into message texts. Templates are untrusted client input, so the CPU time and
+// Package render renders templates and variables into the content of messages. Templates are untrusted client input, so the CPU time and
 // memory of each rendering are limited.
 package render
 
@@ -12,14 +12,12 @@ import (
 	"maps"
 	"slices"
 	"strconv"
-	"strings"
 	"sync"
-	"unicode"
-	"unicode/utf8"
 
 	"golang.org/x/text/language"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 )
 
 // Template is a version of a template that is ready to render. It is safe for concurrent use.
@@ -28,6 +26,8 @@ type Template struct {
 	// variants maps each variant's name to its texts. The template's default texts have the name "".
 	variants  map[string]*translations
 	scheduler *Scheduler
+	// flaw is the first error that Validate reports and Compile tolerates, or nil.
+	flaw error
 }
 
 // translations are the texts of a variant in all its languages.
@@ -36,14 +36,27 @@ type translations struct {
 	list    []*translation
 }
 
+// translation is the content of a variant in one language.
 type translation struct {
 	fieldPath string // for errors, such as "content[1]"
 	language  language.Tag
-	content   *pb.Content
-	programs  sync.Pool // of *program, each of which renders one message at a time
+	fields    []field
+	// parents are the translations from which this one inherits fields, in order of precedence.
+	parents  []*translation
+	programs sync.Pool // of *program, each of which renders one message at a time
 }
 
-// Compile validates and prepares a template. Errors include the field and the line number. Like the methods of Template, Compile also
+// Validate returns an error if a new template must be rejected. It is stricter than Compile, which must accept every template that an
+// earlier release has stored.
+func (s *Scheduler) Validate(ctx context.Context, source *pb.Template) error {
+	t, err := s.Compile(ctx, source)
+	if err != nil {
+		return err
+	}
+	return t.flaw
+}
+
+// Compile prepares a template for rendering. Errors include the field and the line number. Like the methods of Template, Compile also
 // fails if ctx is cancelled; such an error does not mean that the template is invalid.
 func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
 	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
@@ -85,17 +98,23 @@ func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInpu
 			return fmt.Errorf("%s has the language %s again", path, tag)
 		}
 
-		tr := &translation{fieldPath: path, language: tag, content: c}
+		tr := &translation{fieldPath: path, language: tag, fields: fieldsOf(c), parents: t.parentsOf(tag, all.list)}
 		p, err := tr.compile()
-		if err == nil {
-			err = p.tryWithoutVariables(dryRunInput)
-		}
 		if err != nil {
 			return err
 		}
+		if err := tr.dryRun(p, dryRunInput); err != nil {
+			return err
+		}
+
+		t.flaw = cmp.Or(t.flaw, p.flaw)
+		if t.flaw == nil && t.Source.Mandatory && p.callsUnsubscribe {
+			t.flaw = fmt.Errorf("%s has {{unsubscribe}}, but a mandatory template ignores opt-outs: remove one of the two", path)
+		}
 
 		tr.programs.Put(p)
-		all.list, tags = append(all.list, tr), append(tags, tag)
+		all.list = append(all.list, tr)
+		tags = append(tags, tag)
 	}
 
 	all.matcher = language.NewMatcher(tags)
@@ -103,8 +122,27 @@ func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInpu
 	return nil
 }
 
+// parentsOf returns the parents of a translation: the first of its siblings and, for a variant, the template's translation into the
+// same language and the template's first translation.
+func (t *Template) parentsOf(tag language.Tag, siblings []*translation) (parents []*translation) {
+	if len(siblings) > 0 {
+		parents = append(parents, siblings[0])
+	}
+
+	base := t.variants[""]
+	if base == nil {
+		return parents
+	}
+	if i := slices.IndexFunc(base.list, func(tr *translation) bool { return tr.language == tag }); i > 0 {
+		parents = append(parents, base.list[i])
+	}
+	return append(parents, base.list[0])
+}
+
 // Input holds the data from which a message is rendered.
 type Input struct {
+	// Channel selects the fields to render. The others are left empty in the Output.
+	Channel string
 	Variant string
 	// Language is the user's language. The closest translation is used, or the first one if none is close.
 	Language string
@@ -115,16 +153,15 @@ type Input struct {
 	Attribute   func(name string) (string, bool)
 	Track       func(url string) string
 	Unsubscribe func() string
-	// WithHTML requests Output.HTML, which is otherwise left empty.
-	WithHTML bool
 
 	stopwatch *stopwatch
 }
 
-// Output has the texts of a message.
+// Output has the content of a message.
 type Output struct {
 	Title, Body, HTML string
 	Language          string
+	channel.Extras
 }
 
 // Render renders a message.
@@ -152,18 +189,21 @@ func (t *Template) Render(ctx context.Context, in Input) (Output, error) {
 	return chosen.render(&in, data)
 }
 
-// Check renders every language and variant of the template with the given variables, and returns the first error.
-func (t *Template) Check(ctx context.Context, variables []byte, withHTML bool) error {
-	in := Input{Variables: [][]byte{variables}, WithHTML: withHTML, stopwatch: t.scheduler.start(ctx)}
+// Check renders every language and variant of the template with the given variables, and returns the first error. It skips the fields
+// that none of the channels uses.
+func (t *Template) Check(ctx context.Context, variables []byte, channels []string) error {
+	in := Input{Variables: [][]byte{variables}, stopwatch: t.scheduler.start(ctx)}
 	defer in.stopwatch.releaseSlot()
 
 	data, err := t.data(in.Variables)
 	if err != nil {
 		return err
 	}
+
+	isUsed := func(f *field) bool { return slices.ContainsFunc(channels, f.usedBy) }
 	for _, name := range slices.Sorted(maps.Keys(t.variants)) {
 		for _, tr := range t.variants[name].list {
-			if _, err := tr.render(&in, data); err != nil {
+			if err := tr.renderFields(&in, data, isUsed, &Output{}); err != nil {
 				return err
 			}
 		}
@@ -230,32 +270,74 @@ func normalizeJSON(value any) any {
 	return value
 }
 
-func (t *translation) render(in *Input, data map[string]any) (out Output, err error) {
+// render renders the fields that in.Channel uses, including inherited ones.
+func (t *translation) render(in *Input, data map[string]any) (Output, error) {
+	out := Output{Language: t.language.String()}
+	var filled []string
+	for _, owner := range append([]*translation{t}, t.parents...) {
+		isNeeded := func(f *field) bool {
+			applies := f.usedBy(in.Channel) && (owner == t || f.inherited)
+			if !applies || slices.Contains(filled, f.target) {
+				return false
+			}
+			filled = append(filled, f.target)
+			return true
+		}
+
+		if err := owner.renderFields(in, data, isNeeded, &out); err != nil {
+			return Output{}, err
+		}
+	}
+	return out, nil
+}
+
+// renderFields renders those of the translation's own fields into out for which selects returns true. It calls selects once for each
+// field, in order.
+func (t *translation) renderFields(in *Input, data map[string]any, selects func(*field) bool, out *Output) (err error) {
 	p, _ := t.programs.Get().(*program)
 	if p == nil {
 		if p, err = t.compile(); err != nil {
-			return out, err
+			return err
 		}
 	}
-
 	defer t.programs.Put(p)
-	out.Language = t.language.String()
-	if out.Title, err = p.run(p.title, in, data); err != nil {
-		return out, err
+
+	for i := range t.fields {
+		if !selects(&t.fields[i]) {
+			continue
+		}
+		if err := t.renderField(p, i, in, data, out); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// renderField renders t.fields[i] into out.
+func (t *translation) renderField(p *program, i int, in *Input, data map[string]any, out *Output) error {
+	f := &t.fields[i]
+	text, err := p.run(p.texts[i], f.path == htmlPath, in, data)
+	if err != nil {
+		return err
 	}
 
-	out.Title = strings.TrimSpace(out.Title)
-	if strings.ContainsFunc(out.Title, unicode.IsControl) {
-		return out, fmt.Errorf("%s.title would contain a line break or another control character", t.fieldPath)
+	if err := f.store(out, text); err != nil {
+		return fmt.Errorf("%s.%s %w", t.fieldPath, f.path, err)
 	}
+	return nil
+}
 
-	if n := utf8.RuneCountInString(out.Title); n > maxTitleRunes {
-		return out, fmt.Errorf("%s.title would have %d characters, the maximum is %d", t.fieldPath, n, maxTitleRunes)
+// dryRun renders each field without variables, to find the errors that only execution detects. Execution stops at the first use of a
+// variable, so the rest of such a field is not checked.
+func (t *translation) dryRun(p *program, in *Input) error {
+	for i := range t.fields {
+		err := t.renderField(p, i, in, map[string]any{}, &Output{})
+		if err == nil {
+			continue
+		}
+		if _, isValueError := errors.AsType[valueError](err); !isValueError && !dependsOnVariables.MatchString(err.Error()) {
+			return err
+		}
 	}
-	if out.Body, err = p.run(p.body, in, data); err != nil || !in.WithHTML || p.html == nil {
-		return out, err
-	}
-
-	out.HTML, err = p.run(p.html, in, data)
-	return out, err
+	return nil
 }

@@ -192,7 +192,7 @@ func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
 			return
 		}
 
-		out, err := compiled.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}, WithHTML: true})
+		out, err := compiled.Render(context.Background(), Input{Variables: [][]byte{[]byte(variables)}, Channel: pb.Email})
 		if err == nil && (len(out.Body) > 3*maxOutputBytes || !utf8.ValidString(out.Body+out.HTML)) {
 			t.Errorf("got %d bytes, or a text that is not UTF-8", len(out.Body))
 		}

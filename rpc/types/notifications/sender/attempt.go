@@ -4,6 +4,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"maps"
 	"slices"
 	"time"
 
@@ -19,7 +20,7 @@ import (
 )
 
 const (
-	// maxInboxItemBytes limits the combined size of an inbox item's title and body, in bytes.
+	// maxInboxItemBytes limits the combined size of an inbox item's title, body, link and data, in bytes.
 	maxInboxItemBytes = 64 << 10
 	// maxUnknownMailAttempts is how many attempts to send a mail may have an unknown outcome. Each may have delivered a copy, and not
 	// every mail client hides duplicates.
@@ -65,7 +66,7 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 	}
 
 	in := render.Input{
-		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), WithHTML: d.Channel == pb.Email, Unsubscribe: unsubscribe,
+		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), Channel: d.Channel, Unsubscribe: unsubscribe,
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.ticketDelivery(), url) },
 	}
@@ -91,6 +92,7 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 		ID: [16]byte(id.Sum(nil)), JobID: hex.EncodeToString(machine.JobOf(n.Id)), UserID: n.User, Channel: d.Channel, Priority: d.plan.Priority,
 		Expires: time.Now().Add(time.Duration(expires-t.now()) * time.Millisecond),
 		Title:   out.Title, Body: out.Body, HTML: out.HTML, Language: out.Language, Address: machine.AddressOf(user.Profile, d.Channel),
+		Extras: out.Extras,
 	}
 
 	if d.Channel == pb.Email && !d.plan.Mandatory {
@@ -107,9 +109,9 @@ func (d *delivery) ticketDelivery() tickets.Delivery {
 // false if some notifications of a digest are still due.
 func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ error) {
 	memberCount := len(d.work.Notifications)
-	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return len(m.Title)+len(m.Body) <= maxInboxItemBytes })
+	m, step := t.compose(ctx, d, func(m *channel.Message) bool { return inboxItemSize(m) <= maxInboxItemBytes })
 	if m != nil {
-		step = &state.Step{Action: &state.Step_Item{Item: &state.InboxEntry{Title: m.Title, Body: m.Body}}}
+		step = &state.Step{Action: &state.Step_Item{Item: inboxEntryOf(m)}}
 	}
 
 	done, err := t.step(ctx, d, step)
@@ -118,6 +120,22 @@ func (t *term) deliverToInbox(ctx context.Context, d *delivery) (moved bool, _ e
 		t.metrics.attempts.WithLabelValues(d.Channel, channel.Sent.String()).Inc()
 	}
 	return done && len(d.work.Notifications) == memberCount, err
+}
+
+func inboxItemSize(m *channel.Message) int {
+	size := len(m.Title) + len(m.Body) + len(m.Link)
+	for name, value := range m.Data {
+		size += len(name) + len(value)
+	}
+	return size
+}
+
+func inboxEntryOf(m *channel.Message) *state.InboxEntry {
+	entry := &state.InboxEntry{Title: m.Title, Body: m.Body, Link: m.Link}
+	for _, name := range slices.Sorted(maps.Keys(m.Data)) {
+		entry.Data = append(entry.Data, &state.Attribute{Name: name, Value: m.Data[name]})
+	}
+	return entry
 }
 
 // startAttempt starts a delivery and sends it in the background. The caller must have acquired a concurrency slot and a permit

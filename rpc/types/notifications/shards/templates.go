@@ -119,9 +119,9 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 	return compiled, nil
 }
 
-// Check returns an error of the kind serve.Invalid if a template cannot be compiled.
+// Check returns an error of the kind serve.Invalid if a template must not be stored.
 func (t *Templates) Check(ctx context.Context, source *pb.Template) error {
-	if _, err := t.scheduler.Compile(ctx, source); err != nil {
+	if err := t.scheduler.Validate(ctx, source); err != nil {
 		return RenderError(ctx, err)
 	}
 	return nil

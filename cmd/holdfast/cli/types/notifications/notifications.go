@@ -39,7 +39,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "inbox USER", Short: "Show a user's inbox", Example: "  holdfast notify inbox ann",
-			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body"}, Flags: paging,
+			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body", "link"}, Flags: paging,
 		},
 		cli.RPCCommand{
 			Use: "erase USER", Short: "Erase a user's profile, devices, preferences, notifications and inbox (GDPR)", Example: "  holdfast notify erase ann",

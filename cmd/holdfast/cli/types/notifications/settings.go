@@ -1,10 +1,12 @@
 package notifications
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
 	"strings"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
 	"google.golang.org/protobuf/encoding/protojson"
@@ -47,11 +49,16 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 	template := &pb.Template{}
 	content := &pb.Content{}
 	var file string
+	var data, headers []string
 	cmd := &cobra.Command{
 		Use: "put TEMPLATE", Short: "Store a template, or replace it as a whole", Args: cobra.ExactArgs(1), ValidArgsFunction: cobra.NoFileCompletions,
 		Example: `  holdfast notify template put welcome --channel in_app --title 'Hello {{.name}}' --body 'Glad you are here.'
+  holdfast notify template put shipped --channel push --title Shipped --link '/orders/{{.id}}' --data 'order={{.id}}' --sound default
   holdfast notify template put offer --file offer.json`,
 		RunE: func(cmd *cobra.Command, args []string) error {
+			if err := addNamedFields(content, data, headers); err != nil {
+				return err
+			}
 			if proto.Size(content) > 0 {
 				template.Content = []*pb.Content{content}
 			}
@@ -81,8 +88,42 @@ func newPutTemplate(c *cli.CLI) *cobra.Command {
 		"digest_key": "name of a variable, such as post_id: only notifications with the same value share a digest",
 	})
 
-	cli.AddFlags(cmd, content, cli.Help{"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail"})
+	cli.AddFlags(cmd, content, cli.Help{
+		"language": "language of the texts", "title": "title or subject", "body": "text", "html": "HTML for mail", "sms": "text of an SMS (default --body)",
+		"link":       "URL, deep link or path that a push message or an inbox item opens",
+		"push.title": "title of a push message (default --title)", "push.body": "text of a push message (default --body)",
+		"push.image as image": "URL of a push message's picture", "push.sound as sound": "default, or the name of a sound in the app",
+		"push.badge as badge": "number on the app's icon",
+		"email.from as from":  "sender of a mail (default the provider's)", "email.reply_to as reply-to": "address for replies to a mail",
+	})
+	cmd.Flags().StringArrayVar(&data, "data", nil, "NAME=VALUE for the app that receives a push message, an inbox item or a webhook; repeatable")
+	cmd.Flags().StringArrayVar(&headers, "header", nil, "NAME=VALUE: a header of the mail; repeatable")
 	return cmd
+}
+
+// addNamedFields adds the values of --data and --header to content.
+func addNamedFields(content *pb.Content, data, headers []string) (err error) {
+	if content.Data, err = parseNamedFields("data", data); err != nil {
+		return err
+	}
+	if len(headers) == 0 {
+		return nil
+	}
+
+	content.Email = cmp.Or(content.Email, &pb.EmailContent{})
+	content.Email.Headers, err = parseNamedFields("header", headers)
+	return err
+}
+
+func parseNamedFields(flag string, pairs []string) (fields []*pb.ContentField, _ error) {
+	for _, pair := range pairs {
+		name, value, ok := strings.Cut(pair, "=")
+		if !ok || !utf8.ValidString(pair) {
+			return nil, cli.UsageErrorf("--%s %q: write NAME=VALUE, in UTF-8", flag, pair)
+		}
+		fields = append(fields, &pb.ContentField{Name: name, Value: value})
+	}
+	return fields, nil
 }
 
 // readTemplate decodes a JSON file into t. It fails if other flags have already set fields of t.
