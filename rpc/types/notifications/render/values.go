@@ -122,15 +122,19 @@ func differs(a, b any) (bool, error) {
 
 // slice is the function slice, for a string or a list. A bound beyond the end means the end. A bound inside a character moves to the
 // end of that character, because half a character would be printed as U+FFFD.
-func slice(value any, bounds ...int) (any, error) {
+func slice(value any, arguments ...any) (any, error) {
 	const unbounded = maxOutputBytes // longer than any string or list
-	start, end := 0, unbounded
-	if len(bounds) > 0 {
-		start = bounds[0]
+	bounds := []int{0, unbounded}
+	for i, argument := range arguments[:min(len(arguments), len(bounds))] {
+		n, _ := numberOf(argument)
+		if !n.isInteger {
+			return nil, errors.New("the bounds must be whole numbers")
+		}
+		bounds[i] = int(min(n.integer, unbounded))
 	}
-	if len(bounds) > 1 {
-		end = bounds[1]
-	}
+
+	start := bounds[0]
+	end := bounds[1]
 	if start < 0 || end < start {
 		return nil, fmt.Errorf("cannot slice from %d to %d", start, end)
 	}

@@ -48,13 +48,13 @@ func TestPlaceholdersForFailuresAreNeverPrinted(t *testing.T) {
 }
 
 func TestValuesThatResembleFailuresAreRendered(t *testing.T) {
-	const variables = `{"text": "<no value> 5%!", "name": "Émile", "yes": true, "list": ["a", "b"]}`
+	const variables = `{"text": "<no value> 5%!", "name": "Émile", "yes": true, "n": 1, "list": ["a", "b"]}`
 	for body, want := range map[string]string{
-		`{{.text}} {{printf "%s 9%%!" .text}}`:                   "<no value> 5%! <no value> 5%! 9%!",
-		`{{or (index . "missing") "friend"}}`:                    "friend",
-		`{{eq (index . "missing") "a"}} {{eq .yes true}}`:        "false true",
-		`{{slice .name 0 1}} {{slice .name 1 99}}`:               "É mile",
-		`{{range slice .list 1}}{{.}}{{end}} {{lt .name "Zoe"}}`: "b false",
+		`{{.text}} {{printf "%s 9%%!" .text}}`:                    "<no value> 5%! <no value> 5%! 9%!",
+		`{{or (index . "missing") "friend"}}`:                     "friend",
+		`{{eq (index . "missing") "a"}} {{eq .yes true}}`:         "false true",
+		`{{slice .name 0 1}} {{slice .name 1 99}}`:                "É mile",
+		`{{range slice .list .n}}{{.}}{{end}} {{lt .name "Zoe"}}`: "b false",
 	} {
 		if got, err := renderBody("en", body, variables); got != want || err != nil {
 			t.Errorf("%s: got %q and %v, want %q", body, got, err, want)
