@@ -711,7 +711,7 @@ var File_holdfast_notifications_v1_template_proto protoreflect.FileDescriptor
 
 const file_holdfast_notifications_v1_template_proto_rawDesc = "" +
 	"\n" +
-	"(holdfast/notifications/v1/template.proto\x12\x19holdfast.notifications.v1\x1a\x1eholdfast/v1/audit_option.proto\"\xa3\x04\n" +
+	"(holdfast/notifications/v1/template.proto\x12\x19holdfast.notifications.v1\x1a\x1eholdfast/v1/audit_option.proto\"\x9d\x04\n" +
 	"\bTemplate\x12%\n" +
 	"\vtemplate_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\n" +
 	"templateId\x12 \n" +
@@ -725,9 +725,9 @@ const file_holdfast_notifications_v1_template_proto_rawDesc = "" +
 	"\acontent\x18\t \x03(\v2\".holdfast.notifications.v1.ContentR\acontent\x12F\n" +
 	"\bvariants\x18\n" +
 	" \x03(\v2*.holdfast.notifications.v1.TemplateVariantR\bvariants\x12\x1e\n" +
-	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\x12#\n" +
+	"\aversion\x18\v \x01(\tB\x04\x88\xc3$\x01R\aversion\x12\x1d\n" +
 	"\n" +
-	"digest_key\x18\f \x01(\tB\x04\x88\xc3$\x01R\tdigestKey\x12'\n" +
+	"digest_key\x18\f \x01(\tR\tdigestKey\x12'\n" +
 	"\x0fvariant_buckets\x18\r \x01(\rR\x0evariantBuckets\"\xc7\x02\n" +
 	"\aContent\x12 \n" +
 	"\blanguage\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\blanguage\x12\x14\n" +
