@@ -128,7 +128,9 @@ func (m members) alignFallbacks() error {
 	}
 
 	isLate := func(d *state.Delivery) bool {
-		return d.State == state.State_WAITING && d.Reason == ReasonEarlierChannel && d.Due > earliest[d.Channel]
+		// A delivery also waits for a retry, without having had an attempt, if it came due while another channel was in flight.
+		isFallback := d.Reason == ReasonEarlierChannel || (d.Reason == ReasonRetry && d.Attempts == 0)
+		return d.State == state.State_WAITING && isFallback && d.Due > earliest[d.Channel]
 	}
 	for _, n := range m.list {
 		if !slices.ContainsFunc(n.Deliveries, isLate) {
