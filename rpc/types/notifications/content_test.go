@@ -214,3 +214,27 @@ func TestContentForChannelsWaitsForFeatureLevel(t *testing.T) {
 		n.want("a template with a link is stored", status == 200, false)
 	})
 }
+
+func TestDataAndHeadersMayBeObjectsAndBadgeNumber(t *testing.T) {
+	withNode(t, func(n *node) {
+		const template = `{"channels": ["push"], "variants": [{"name": "a", "content": [
+			{"title": "T", "data": %s, "push": {"badge": %s}, "email": {"headers": %s}}]}]}`
+		short := n.call("PUT", "/templates/t", template, `{"id": 7, "new": true}`, `0`, `{"X-A": "{{.a}}", "X-B": 1}`)
+		standard := n.call("PUT", "/templates/t", template, `[{"name": "id", "value": "7"}, {"name": "new", "value": "true"}]`, `"0"`,
+			`[{"name": "X-A", "value": "{{.a}}"}, {"name": "X-B", "value": 1}]`)
+
+		n.want("the version", short["version"], standard["version"])
+	})
+}
+
+func TestIdentifierInHeaderIsNotEncoded(t *testing.T) {
+	withNode(t, func(n *node) {
+		relay := n.smtp("mail")
+		n.profile("ann", `"email": "ann@example.com"`)
+		n.call("PUT", "/templates/t", `{"channels": ["email"], "content": [{"title": "T", "email": {"headers": {"List-Id": "Süd <news.example.com>"}}}]}`)
+		n.send("t", "ann", "")
+		n.settle()
+
+		n.want("List-Id", relay.mails.take().Header.Get("List-Id"), "=?UTF-8?B?U8O8ZA==?= <news.example.com>")
+	})
+}

@@ -17,6 +17,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/restjson"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/sender"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
@@ -51,6 +52,7 @@ var Type = serve.Type{
 	},
 	Settings: []serve.AnySettingKind{provider.Settings, tickets.Settings},
 	Open:     open,
+	JSON:     restjson.Codec{},
 }
 
 type service struct {

@@ -7,6 +7,7 @@ import (
 	"encoding/hex"
 	"errors"
 	netmail "net/mail"
+	"regexp"
 	"strings"
 	"unicode/utf8"
 
@@ -52,7 +53,7 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		msg.SetGenHeaderPreformatted("Reply-To", m.ReplyTo.String())
 	}
 	for name, value := range m.Headers {
-		msg.SetGenHeaderPreformatted(mail.Header(name), encodeHeader(value))
+		msg.SetGenHeaderPreformatted(mail.Header(name), encodeCustomHeader(value))
 	}
 
 	plain := lineBreaks.Replace(m.Body)
@@ -75,6 +76,16 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 // lineBreaks converts all line breaks to CRLF. After a bare CR and a non-ASCII character, Go's quoted-printable encoder would drop the
 // next line break.
 var lineBreaks = strings.NewReplacer("\r\n", "\r\n", "\r", "\r\n", "\n", "\r\n")
+
+// bracketedSuffix matches the identifier or URL at the end of a header such as List-Id.
+var bracketedSuffix = regexp.MustCompile(`(^| )<[!-;=?-~]+>$`)
+
+// encodeCustomHeader is like encodeHeader, but leaves a final <…> as it is. Receivers parse that part without decoding it (RFC 2047,
+// section 5).
+func encodeCustomHeader(value string) string {
+	suffix := bracketedSuffix.FindString(value)
+	return encodeHeader(strings.TrimSuffix(value, suffix)) + suffix
+}
 
 // encodeHeader encodes a value so that every mail client decodes it unchanged. go-mail's own encoding is not enough: it does not wrap a
 // word that is too long for a header line, or escape a value that looks like an RFC 2047 encoded word.

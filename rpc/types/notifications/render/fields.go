@@ -144,6 +144,10 @@ func storeLink(out *Output, text string) error {
 		return errUnsafeLink
 	}
 
+	if strings.HasPrefix(link, "//") { // in the path /{{.page}}, a variable could otherwise choose the host
+		return errors.New("would begin with //, which leads to another host: use a path or a whole URL")
+	}
+
 	out.Link = linkEscaper.Replace(link)
 	if _, err := url.Parse(out.Link); err != nil {
 		return errors.New("would not be a URL or a path: escape its variables with urlquery")

@@ -19,7 +19,7 @@ func renderHTML(source string, x any) (string, error) {
 		return "", err
 	}
 
-	compiled, _ := scheduler.Compile(context.Background(), template)
+	compiled, _ := scheduler.Compile(template)
 	variables, _ := json.Marshal(map[string]any{"x": x})
 	out, err := compiled.Render(context.Background(), Input{Channel: pb.Email, Variables: [][]byte{variables}})
 	return out.HTML, err
@@ -105,7 +105,7 @@ func TestCommentEndingInsideTagIsRejectedUnlessAlreadyStored(t *testing.T) {
 			t.Errorf("a new template %s: got %v, want it rejected", source, err)
 		}
 
-		stored, err := NewScheduler().Compile(t.Context(), &pb.Template{Content: []*pb.Content{{Html: source}}})
+		stored, err := NewScheduler().Compile(&pb.Template{Content: []*pb.Content{{Html: source}}})
 		if err != nil {
 			t.Fatal(err)
 		}

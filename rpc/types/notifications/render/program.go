@@ -187,6 +187,9 @@ func (p *program) insertedFunctions() map[string]any {
 func (p *program) printable(index int, value any) (any, error) {
 	p.lastAction = &p.actions[index]
 	p.printedText, _ = value.(string)
+	if value == nil && p.isHTML && p.input.Accepted {
+		return "", nil
+	}
 	return value, checkPrintable(value)
 }
 

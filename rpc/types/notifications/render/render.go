@@ -26,8 +26,6 @@ type Template struct {
 	// variants maps each variant's name to its texts. The template's default texts have the name "".
 	variants  map[string]*translations
 	scheduler *Scheduler
-	// flaw is the first error that Validate reports and Compile tolerates, or nil.
-	flaw error
 }
 
 // translations are the texts of a variant in all its languages.
@@ -47,27 +45,34 @@ type translation struct {
 }
 
 // Validate returns an error if a new template must be rejected. It is stricter than Compile, which must accept every template that an
-// earlier release has stored.
+// earlier release has stored. Like the methods of Template, Validate also fails if ctx is cancelled; such an error does not mean that the
+// template is invalid.
 func (s *Scheduler) Validate(ctx context.Context, source *pb.Template) error {
-	t, err := s.Compile(ctx, source)
-	if err != nil {
-		return err
-	}
-	return t.flaw
+	in := &Input{stopwatch: s.start(ctx)}
+	defer in.stopwatch.releaseSlot()
+
+	_, err := s.compile(source, func(tr *translation, p *program) error {
+		if source.Mandatory && p.callsUnsubscribe {
+			return fmt.Errorf("%s has {{unsubscribe}}, but a mandatory template ignores opt-outs: remove one of the two", tr.fieldPath)
+		}
+		return cmp.Or(p.flaw, tr.dryRun(p, in))
+	})
+	return err
 }
 
-// Compile prepares a template for rendering. Errors include the field and the line number. Like the methods of Template, Compile also
-// fails if ctx is cancelled; such an error does not mean that the template is invalid.
-func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template, error) {
-	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
-	dryRunInput := &Input{stopwatch: s.start(ctx)}
-	defer dryRunInput.stopwatch.releaseSlot()
+// Compile prepares a stored template for rendering. Errors include the field and the line number.
+func (s *Scheduler) Compile(source *pb.Template) (*Template, error) {
+	return s.compile(source, func(*translation, *program) error { return nil })
+}
 
-	if err := t.add("", "content", source.Content, dryRunInput); err != nil {
+// compile calls check with each translation once it is compiled, and stops at the first error.
+func (s *Scheduler) compile(source *pb.Template, check func(*translation, *program) error) (*Template, error) {
+	t := &Template{Source: source, variants: make(map[string]*translations), scheduler: s}
+	if err := t.add("", "content", source.Content, check); err != nil {
 		return nil, err
 	}
 	for i, v := range source.Variants {
-		if err := t.add(v.Name, fmt.Sprintf("variants[%d].content", i), v.Content, dryRunInput); err != nil {
+		if err := t.add(v.Name, fmt.Sprintf("variants[%d].content", i), v.Content, check); err != nil {
 			return nil, err
 		}
 		if t.variants[v.Name] == nil && t.variants[""] == nil {
@@ -80,8 +85,8 @@ func (s *Scheduler) Compile(ctx context.Context, source *pb.Template) (*Template
 	return t, nil
 }
 
-// add compiles and dry-runs the translations of one variant. field is the path of contents in the request, for error messages.
-func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInput *Input) error {
+// add compiles and checks the translations of one variant. field is the path of contents in the request, for error messages.
+func (t *Template) add(variant, field string, contents []*pb.Content, check func(*translation, *program) error) error {
 	if len(contents) == 0 {
 		return nil
 	}
@@ -103,13 +108,8 @@ func (t *Template) add(variant, field string, contents []*pb.Content, dryRunInpu
 		if err != nil {
 			return err
 		}
-		if err := tr.dryRun(p, dryRunInput); err != nil {
+		if err := check(tr, p); err != nil {
 			return err
-		}
-
-		t.flaw = cmp.Or(t.flaw, p.flaw)
-		if t.flaw == nil && t.Source.Mandatory && p.callsUnsubscribe {
-			t.flaw = fmt.Errorf("%s has {{unsubscribe}}, but a mandatory template ignores opt-outs: remove one of the two", path)
 		}
 
 		tr.programs.Put(p)
@@ -153,6 +153,9 @@ type Input struct {
 	Attribute   func(name string) (string, bool)
 	Track       func(url string) string
 	Unsubscribe func() string
+	// Accepted is true if the send has already been accepted. A missing value in HTML then prints nothing instead of failing, because
+	// releases below feature level 18 accepted such sends and delivered them that way.
+	Accepted bool
 
 	stopwatch *stopwatch
 }

@@ -15,7 +15,7 @@ import (
 )
 
 func renderBody(language, body, variables string) (string, error) {
-	t, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Language: language, Body: body}}})
+	t, err := NewScheduler().Compile(&pb.Template{Content: []*pb.Content{{Language: language, Body: body}}})
 	if err != nil {
 		return "", fmt.Errorf("compile: %w", err)
 	}
@@ -45,7 +45,7 @@ func TestTextsAreRendered(t *testing.T) {
 	}
 }
 
-func TestCompileRejectsInvalidTemplates(t *testing.T) {
+func TestValidateRejectsInvalidTemplates(t *testing.T) {
 	for want, c := range map[string]*pb.Content{
 		"content[0].body:2":     {Body: "a\n{{.x"},
 		`no template "missing"`: {Body: `{{if .x}}{{template "missing"}}{{end}}`},
@@ -58,8 +58,8 @@ func TestCompileRejectsInvalidTemplates(t *testing.T) {
 		"too deep for HTML":     {Html: strings.Repeat(`{{range .x}}`, 40) + strings.Repeat(`{{end}}`, 40)},
 		"not a language tag":    {Language: "not a tag", Body: "x"},
 	} {
-		if _, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
-			t.Errorf("Compile(%v) = %v, want an error containing %q", c, err, want)
+		if err := NewScheduler().Validate(t.Context(), &pb.Template{Content: []*pb.Content{c}}); err == nil || !strings.Contains(err.Error(), want) {
+			t.Errorf("Validate(%v) = %v, want an error containing %q", c, err, want)
 		}
 	}
 }
@@ -94,7 +94,7 @@ func TestRenderTimesOutOnSlowCallsButToleratesOneStall(t *testing.T) {
 		"stalled once":      {func(call int) time.Duration { return map[int]time.Duration{500: time.Hour}[call] }, false},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			compiled, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Body: `{{range 5000}}{{attribute "a"}}{{end}}`}}})
+			compiled, err := NewScheduler().Compile(&pb.Template{Content: []*pb.Content{{Body: `{{range 5000}}{{attribute "a"}}{{end}}`}}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -142,7 +142,7 @@ func TestSlowRenderingsShareOneSlotAndStopOnCancel(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		scheduler := &Scheduler{slots: make(chan struct{}, 1)}
 		compile := func(body string) *Template {
-			compiled, err := scheduler.Compile(t.Context(), &pb.Template{Content: []*pb.Content{{Body: body}}})
+			compiled, err := scheduler.Compile(&pb.Template{Content: []*pb.Content{{Body: body}}})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -187,7 +187,7 @@ func FuzzTemplatesStayWithinTheirLimits(f *testing.F) {
 	}
 
 	f.Fuzz(func(t *testing.T, text, variables string) {
-		compiled, err := NewScheduler().Compile(context.Background(), &pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
+		compiled, err := NewScheduler().Compile(&pb.Template{Content: []*pb.Content{{Title: "x", Body: text, Html: text}}})
 		if err != nil {
 			return
 		}

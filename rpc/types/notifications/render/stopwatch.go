@@ -32,7 +32,7 @@ func NewScheduler() *Scheduler {
 	return &Scheduler{slots: make(chan struct{}, max(runtime.GOMAXPROCS(0)/4, 1))}
 }
 
-// stopwatch measures the rendering time of one Compile, Render or Check call, excluding the time spent waiting for a concurrency slot.
+// stopwatch measures the rendering time of one Validate, Render or Check call, excluding the time spent waiting for a concurrency slot.
 type stopwatch struct {
 	ctx       context.Context
 	scheduler *Scheduler

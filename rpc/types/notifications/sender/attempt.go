@@ -69,6 +69,7 @@ func (t *term) render(ctx context.Context, template *render.Template, d *deliver
 		Variant: n.Variant.GetName(), Language: user.Profile.GetLanguage(), Channel: d.Channel, Unsubscribe: unsubscribe,
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
 		Track:     func(url string) string { return t.Tickets.ClickLink(d.ticketDelivery(), url) },
+		Accepted:  true,
 	}
 
 	// The message id is a hash over all notifications in the message. A digest with different items is a different message, which a

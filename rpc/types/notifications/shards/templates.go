@@ -2,7 +2,6 @@ package shards
 
 import (
 	"context"
-	"fmt"
 	"sync"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -109,9 +108,9 @@ func (t *Templates) Version(ctx context.Context, id, version string) (*render.Te
 		return nil, err
 	}
 
-	compiled, err := t.scheduler.Compile(ctx, source)
+	compiled, err := t.scheduler.Compile(source)
 	if err != nil {
-		return nil, RenderError(ctx, fmt.Errorf("the stored template cannot be used: %w", err))
+		return nil, serve.Invalidf("the stored template cannot be used: %v", err)
 	}
 
 	const overhead = 4 << 10 // the approximate size of a compiled template's function tables

@@ -9,12 +9,12 @@ import (
 	"unicode/utf8"
 
 	"github.com/spf13/cobra"
-	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/cmd/holdfast/cli"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/restjson"
 )
 
 func newTemplate(c *cli.CLI) *cobra.Command {
@@ -134,7 +134,7 @@ func readTemplate(file string, t *pb.Template) error {
 
 	text, err := cli.ReadFile(file)
 	if err == nil {
-		err = protojson.Unmarshal(text, t)
+		err = restjson.Unmarshal(text, t)
 	}
 	if err != nil {
 		return cli.UsageErrorf("--file: %w", err)
