@@ -42,6 +42,10 @@ const (
 	Notifications_GetInbox_FullMethodName            = "/holdfast.notifications.v1.Notifications/GetInbox"
 	Notifications_MarkRead_FullMethodName            = "/holdfast.notifications.v1.Notifications/MarkRead"
 	Notifications_IssueTicket_FullMethodName         = "/holdfast.notifications.v1.Notifications/IssueTicket"
+	Notifications_ListSuppressions_FullMethodName    = "/holdfast.notifications.v1.Notifications/ListSuppressions"
+	Notifications_ImportSuppressions_FullMethodName  = "/holdfast.notifications.v1.Notifications/ImportSuppressions"
+	Notifications_LiftSuppression_FullMethodName     = "/holdfast.notifications.v1.Notifications/LiftSuppression"
+	Notifications_ReportBounce_FullMethodName        = "/holdfast.notifications.v1.Notifications/ReportBounce"
 	Notifications_PutProvider_FullMethodName         = "/holdfast.notifications.v1.Notifications/PutProvider"
 	Notifications_ListProviders_FullMethodName       = "/holdfast.notifications.v1.Notifications/ListProviders"
 	Notifications_DeleteProvider_FullMethodName      = "/holdfast.notifications.v1.Notifications/DeleteProvider"
@@ -100,6 +104,15 @@ type NotificationsClient interface {
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
 	// and allows recording events.
 	IssueTicket(ctx context.Context, in *InboxTicketRequest, opts ...grpc.CallOption) (*InboxTicket, error)
+	// ListSuppressions lists the entries of the suppression list whose scope the client's grants cover.
+	ListSuppressions(ctx context.Context, in *ListSuppressionsRequest, opts ...grpc.CallOption) (*ListSuppressionsResponse, error)
+	// ImportSuppressions adds entries to the suppression list. An existing entry is kept, unless the new one blocks more messages.
+	ImportSuppressions(ctx context.Context, in *ImportSuppressionsRequest, opts ...grpc.CallOption) (*ImportSuppressionsResponse, error)
+	// LiftSuppression deletes the entries of an address whose scope the client's grants cover. It fails with NOT_FOUND if there are none.
+	LiftSuppression(ctx context.Context, in *LiftSuppressionRequest, opts ...grpc.CallOption) (*Accepted, error)
+	// ReportBounce suppresses an address after a bounce or a complaint, and returns its entry. Given a Message-ID, it also records the
+	// event on the mail's delivery, like RecordEvent.
+	ReportBounce(ctx context.Context, in *BounceReport, opts ...grpc.CallOption) (*Suppression, error)
 	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(ctx context.Context, in *Provider, opts ...grpc.CallOption) (*Provider, error)
 	ListProviders(ctx context.Context, in *ListProvidersRequest, opts ...grpc.CallOption) (*ListProvidersResponse, error)
@@ -344,6 +357,46 @@ func (c *notificationsClient) IssueTicket(ctx context.Context, in *InboxTicketRe
 	return out, nil
 }
 
+func (c *notificationsClient) ListSuppressions(ctx context.Context, in *ListSuppressionsRequest, opts ...grpc.CallOption) (*ListSuppressionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListSuppressionsResponse)
+	err := c.cc.Invoke(ctx, Notifications_ListSuppressions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) ImportSuppressions(ctx context.Context, in *ImportSuppressionsRequest, opts ...grpc.CallOption) (*ImportSuppressionsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ImportSuppressionsResponse)
+	err := c.cc.Invoke(ctx, Notifications_ImportSuppressions_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) LiftSuppression(ctx context.Context, in *LiftSuppressionRequest, opts ...grpc.CallOption) (*Accepted, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Accepted)
+	err := c.cc.Invoke(ctx, Notifications_LiftSuppression_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) ReportBounce(ctx context.Context, in *BounceReport, opts ...grpc.CallOption) (*Suppression, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(Suppression)
+	err := c.cc.Invoke(ctx, Notifications_ReportBounce_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *notificationsClient) PutProvider(ctx context.Context, in *Provider, opts ...grpc.CallOption) (*Provider, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Provider)
@@ -427,6 +480,15 @@ type NotificationsServer interface {
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
 	// and allows recording events.
 	IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error)
+	// ListSuppressions lists the entries of the suppression list whose scope the client's grants cover.
+	ListSuppressions(context.Context, *ListSuppressionsRequest) (*ListSuppressionsResponse, error)
+	// ImportSuppressions adds entries to the suppression list. An existing entry is kept, unless the new one blocks more messages.
+	ImportSuppressions(context.Context, *ImportSuppressionsRequest) (*ImportSuppressionsResponse, error)
+	// LiftSuppression deletes the entries of an address whose scope the client's grants cover. It fails with NOT_FOUND if there are none.
+	LiftSuppression(context.Context, *LiftSuppressionRequest) (*Accepted, error)
+	// ReportBounce suppresses an address after a bounce or a complaint, and returns its entry. Given a Message-ID, it also records the
+	// event on the mail's delivery, like RecordEvent.
+	ReportBounce(context.Context, *BounceReport) (*Suppression, error)
 	// PutProvider creates or replaces a provider. A channel's providers are tried in name order.
 	PutProvider(context.Context, *Provider) (*Provider, error)
 	ListProviders(context.Context, *ListProvidersRequest) (*ListProvidersResponse, error)
@@ -509,6 +571,18 @@ func (UnimplementedNotificationsServer) MarkRead(context.Context, *MarkReadReque
 }
 func (UnimplementedNotificationsServer) IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueTicket not implemented")
+}
+func (UnimplementedNotificationsServer) ListSuppressions(context.Context, *ListSuppressionsRequest) (*ListSuppressionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListSuppressions not implemented")
+}
+func (UnimplementedNotificationsServer) ImportSuppressions(context.Context, *ImportSuppressionsRequest) (*ImportSuppressionsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ImportSuppressions not implemented")
+}
+func (UnimplementedNotificationsServer) LiftSuppression(context.Context, *LiftSuppressionRequest) (*Accepted, error) {
+	return nil, status.Error(codes.Unimplemented, "method LiftSuppression not implemented")
+}
+func (UnimplementedNotificationsServer) ReportBounce(context.Context, *BounceReport) (*Suppression, error) {
+	return nil, status.Error(codes.Unimplemented, "method ReportBounce not implemented")
 }
 func (UnimplementedNotificationsServer) PutProvider(context.Context, *Provider) (*Provider, error) {
 	return nil, status.Error(codes.Unimplemented, "method PutProvider not implemented")
@@ -954,6 +1028,78 @@ func _Notifications_IssueTicket_Handler(srv interface{}, ctx context.Context, de
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Notifications_ListSuppressions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListSuppressionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).ListSuppressions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_ListSuppressions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).ListSuppressions(ctx, req.(*ListSuppressionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_ImportSuppressions_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ImportSuppressionsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).ImportSuppressions(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_ImportSuppressions_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).ImportSuppressions(ctx, req.(*ImportSuppressionsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_LiftSuppression_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(LiftSuppressionRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).LiftSuppression(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_LiftSuppression_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).LiftSuppression(ctx, req.(*LiftSuppressionRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_ReportBounce_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(BounceReport)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).ReportBounce(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_ReportBounce_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).ReportBounce(ctx, req.(*BounceReport))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Notifications_PutProvider_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(Provider)
 	if err := dec(in); err != nil {
@@ -1106,6 +1252,22 @@ var Notifications_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "IssueTicket",
 			Handler:    _Notifications_IssueTicket_Handler,
+		},
+		{
+			MethodName: "ListSuppressions",
+			Handler:    _Notifications_ListSuppressions_Handler,
+		},
+		{
+			MethodName: "ImportSuppressions",
+			Handler:    _Notifications_ImportSuppressions_Handler,
+		},
+		{
+			MethodName: "LiftSuppression",
+			Handler:    _Notifications_LiftSuppression_Handler,
+		},
+		{
+			MethodName: "ReportBounce",
+			Handler:    _Notifications_ReportBounce_Handler,
 		},
 		{
 			MethodName: "PutProvider",

@@ -16,7 +16,7 @@ var errCorruptQueue = fmt.Errorf("%w: the due-time queues do not match the jobs 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
 	v := fsm.NewView(r, pb.TypeID)
-	return errors.Join(checkIndexes(v), checkInboxes(v))
+	return errors.Join(checkIndexes(v), checkSuppressions(v), checkInboxes(v))
 }
 
 // checkIndexes checks both indexes: the due-time queues must contain exactly the open jobs and deliveries, and the per-user

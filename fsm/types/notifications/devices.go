@@ -113,6 +113,9 @@ func claim(tx *fsm.Tx, req *state.Claim) (*state.Owner, error) {
 		owners.PutNoCopy(tx, key, req.Owner)
 	case owner != nil:
 		owners.Delete(tx, key)
+
+		// Tokens die all the time. Deleting the entry of a dead token with its device keeps the suppression list from growing forever.
+		_, err = lift(tx, LiftGoneDevice(DevicePrefix+req.Address, ""))
 	}
-	return req.Owner, nil
+	return req.Owner, err
 }

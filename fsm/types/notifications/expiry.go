@@ -113,6 +113,7 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 				}
 			}
 		}),
+		suppressions.Rewind(tx, key, func(e *state.Suppression) { fsm.RewindTimes(r.Past, &e.CreatedAt) }),
 		inboxes.Rewind(tx, key, func(h *state.InboxHead) { fsm.RewindTimes(r.Deadline, &h.SweepAt) }),
 		items.Rewind(tx, key, func(item *state.InboxEntry) { fsm.RewindTimes(r.Past, &item.CreatedAt) }),
 		digests.Rewind(tx, key, func(d *state.Digest) { fsm.RewindTimes(r.Deadline, &d.KeepUntil) }),

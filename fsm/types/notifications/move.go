@@ -25,6 +25,16 @@ func SlotsOf(request any) (fsm.SlotRange, bool) {
 		return ofName(req.Id)
 	case *state.Claim:
 		return ofName(req.Address)
+	case *state.Suppression:
+		return fsm.OneSlot(AddressSlot(req.Address)), true
+	case *state.Suppressions:
+		return fsm.SlotsOf(req.Entries, func(e *state.Suppression) uint16 { return AddressSlot(e.Address) })
+	case *state.FindSuppressions:
+		return fsm.SlotsOf(req.Lookups, func(l *state.SuppressionLookup) uint16 { return AddressSlot(l.Address) })
+	case *state.Lift:
+		return fsm.OneSlot(AddressSlot(req.Lookup.GetAddress())), true
+	case *state.FindRecipient:
+		return fsm.OneSlot(uint16(req.Slot)), true
 	case *state.CreateJob:
 		return fsm.OneSlot(JobSlot(req.Job.GetId())), true
 	case *state.FanOut:
@@ -50,6 +60,9 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 		return 0, false
 	case templates.Prefix:
 		return templates.Slot(key, value)
+	case suppressions.Prefix, suppressionIndex.Prefix:
+		e, ok := parseSuppressionKey(key)
+		return AddressSlot(e.GetAddress()), ok
 	case queueEntries.Prefix:
 		e, ok := parseEntry(string(key[1:]))
 		return JobSlot([]byte(e.subject)), ok
@@ -78,6 +91,11 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return users.LoadIf(tx, key, value, func(u *state.User) bool { return k == userKey(u.Id) })
 	case notifications.Prefix:
 		return notifications.LoadIf(tx, key, value, func(n *state.Notification) bool { return isValidNotification(n) && k == notificationKey(n) })
+	case suppressions.Prefix:
+		return suppressions.LoadIf(tx, key, value, func(e *state.Suppression) bool { return k == suppressionKey(e) })
+	case suppressionIndex.Prefix:
+		_, ok := parseSuppressionKey(key)
+		return suppressionIndex.LoadIf(tx, key, value, func(*state.Empty) bool { return ok })
 	case openJobs.Prefix:
 		return openJobs.LoadIf(tx, key, value, func(j *state.Job) bool { return isValidJob(j, k) && j.Due != 0 && len(j.Plan.Channels) > 0 })
 	case endedJobs.Prefix:

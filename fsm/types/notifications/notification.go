@@ -102,6 +102,10 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		},
 	}
 
+	if len(plan.Senders) > 0 {
+		n.Plan.Senders = []string{ScopeFor(plan.Senders, user)}
+	}
+
 	logEntries.PutNoCopy(tx, logKey(n), &state.Empty{})
 	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
 

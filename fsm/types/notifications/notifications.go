@@ -33,9 +33,18 @@ const (
 	OpMarkCancelled  = 15 // JobRef → Empty
 	OpStep           = 16 // Step → Stepped
 	OpReport         = 17 // Report → Dropped
-	OpReceipt        = 18 // Receipt → Empty
+	OpReceipt        = 18 // Receipt → Suppression
 	OpMarkRead       = 19 // MarkRead → InboxHead
 	OpUnlist         = 20 // Unlist → Unlist
+
+	OpSuppress           = 32 // Suppression → Suppression
+	OpImportSuppressions = 33 // Suppressions → Empty
+	OpLift               = 34 // Lift → Lifted
+	OpLiftInProfile      = 35 // LiftInProfile → Lifted
+
+	OpSuppressions     = 84 // a message.ListQuery of Suppression
+	OpFindSuppressions = 85 // FindSuppressions → FoundSuppressions
+	OpFindRecipient    = 86 // FindRecipient → UserRef
 
 	OpTemplate  = 64 // TemplateRef → Template
 	OpVersion   = 65 // TemplateRef → TemplateRef
@@ -93,6 +102,14 @@ func Type() fsm.Type {
 			message.Command(OpReceipt, "receipt", receipt).Essential(),
 			message.Command(OpMarkRead, "mark_read", markRead).Essential(),
 			message.Command(OpUnlist, "unlist", unlist).Essential().WholeShard().Since(UnlistLevel),
+
+			message.Command(OpSuppress, "suppress", suppress).Essential().Since(fsm.SuppressionLevel),
+			message.Command(OpImportSuppressions, "import_suppressions", importSuppressions).Bulk().Since(fsm.SuppressionLevel),
+			message.Command(OpLift, "lift", lift).Essential().Since(fsm.SuppressionLevel),
+			message.Command(OpLiftInProfile, "lift_in_profile", liftInProfile).Essential().Since(fsm.SuppressionLevel),
+			message.ListQuery(OpSuppressions, "suppressions", suppressions).Since(fsm.SuppressionLevel),
+			message.Scan(OpFindSuppressions, "find_suppressions", findSuppressions).Since(fsm.SuppressionLevel),
+			message.Scan(OpFindRecipient, "find_recipient", findRecipient).Since(fsm.SuppressionLevel),
 
 			message.Query(OpTemplate, "template", readTemplate),
 			message.Query(OpVersion, "version", readVersion),

@@ -8,7 +8,9 @@ import (
 
 // receipt applies a delivery receipt or an acknowledgement to a notification. A delivery receipt also applies to the other members
 // of the digest that were sent in the same message.
-func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
+//
+// With req.UseSuppressionList, the result has the delivery's address as it was sent, its channel and its sender's scope.
+func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Suppression, error) {
 	n, err := findNotification(tx, req.User, req.Id)
 	if err != nil {
 		return nil, err
@@ -23,14 +25,14 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 	case req.FromTicket && couldStopMandatory(n, d, req.Type):
 		return nil, fsm.Errorf(fsm.Conflict, "this event could stop a mandatory delivery, so a ticket cannot report it: report it from your service")
 	case req.Type == state.Receipt_ACKNOWLEDGED:
-		return &state.Empty{}, updateNotification(tx, n, func() error {
+		return &state.Suppression{}, updateNotification(tx, n, func() error {
 			n.Acknowledged = true
 			return nil
 		})
 	case d == nil || !mayHaveArrived(d):
 		return nil, fsm.Errorf(fsm.Conflict, "the notification has not been sent on the channel %s", req.Channel)
 	case req.Attempt != 0 && req.Attempt != d.Attempt: // the receipt is for an earlier attempt
-		return &state.Empty{}, nil
+		return &state.Suppression{}, nil
 	}
 
 	if d.InboxId != 0 && engagementOf(req.Type) >= state.Engagement_READ {
@@ -51,13 +53,17 @@ func receipt(tx *fsm.Tx, req *state.Receipt) (*state.Empty, error) {
 		return nil, err
 	}
 
+	if req.UseSuppressionList {
+		return &state.Suppression{Address: d.Address, Channel: d.Channel, Scope: ScopeFor(n.Plan.Senders, n.User)}, nil
+	}
+
 	switch req.Type {
 	case state.Receipt_BOUNCED, state.Receipt_COMPLAINED:
-		err = suppress(tx, req.User, d.Channel, d.Address)
+		err = suppressInProfile(tx, req.User, d.Channel, d.Address)
 	case state.Receipt_GONE:
 		_, err = removeGoneAddress(tx, req.User, d.Channel, &state.Gone{Address: d.Address})
 	}
-	return &state.Empty{}, err
+	return &state.Suppression{}, err
 }
 
 // couldStopMandatory reports whether a receipt for d, which may be nil, could keep a mandatory message from being sent. Whoever has

@@ -39,6 +39,9 @@ var (
 var (
 	templates    = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
 	queueEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see queueEntry
+
+	suppressions     = message.Table[state.Suppression, *state.Suppression]{Prefix: 'S'} // scope, NUL, address, NUL, channel
+	suppressionIndex = message.Table[state.Empty, *state.Empty]{Prefix: 'A'}             // address, NUL, channel, NUL, scope
 )
 
 // The rows of these tables belong to the shard as a whole and have no hash slot.

@@ -234,6 +234,7 @@ func (m members) begin(u *state.User, req *state.Step) error {
 		d.Parked = ""
 		d.Attempt = req.GetBegin().GetAttempt()
 		d.Provider = req.GetBegin().GetProvider()
+		d.MessageId = req.GetBegin().GetMessageId()
 		d.Address = AddressOf(u.Profile, m.channel)
 	})
 }

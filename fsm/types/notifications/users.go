@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"slices"
 
+	"github.com/zeebo/xxh3"
 	"google.golang.org/protobuf/proto"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -12,6 +13,7 @@ import (
 	"github.com/holdfastdb/holdfast/fsm/security/pattern"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/internal/protocol/routing"
+	"github.com/holdfastdb/holdfast/storage/kv"
 )
 
 // userOf returns the stored row of a user, or an empty one with revision 0. A caller that modifies the row must call storeUser.
@@ -39,15 +41,31 @@ func putProfile(tx *fsm.Tx, req *state.PutProfile) (*state.User, error) {
 		return nil, err
 	}
 
-	setProfile(u, req.Profile)
+	setProfile(tx, u, req.Profile)
 	storeUser(tx, u)
 	return u, nil
 }
 
 // setProfile replaces the profile. A channel stays suppressed as long as its address is the same.
-func setProfile(u *state.User, p *state.Contact) {
-	u.Suppressed = slices.DeleteFunc(u.Suppressed, func(channel string) bool { return AddressOf(u.Profile, channel) != AddressOf(p, channel) })
+func setProfile(tx *fsm.Tx, u *state.User, p *state.Contact) {
+	u.Suppressed = slices.DeleteFunc(u.Suppressed, func(channel string) bool {
+		if tx.Level() < fsm.SuppressionLevel {
+			return AddressOf(u.Profile, channel) != AddressOf(p, channel)
+		}
+		return lowerASCII(AddressOf(u.Profile, channel)) != lowerASCII(AddressOf(p, channel))
+	})
 	u.Profile = p
+}
+
+// lowerASCII is like strings.ToLower, but does not depend on the Unicode tables, which differ between builds.
+func lowerASCII(s string) string {
+	lower := []byte(s)
+	for i, c := range lower {
+		if 'A' <= c && c <= 'Z' {
+			lower[i] += 'a' - 'A'
+		}
+	}
+	return string(lower)
 }
 
 // AddressOf returns the address in a profile for a channel, or "". p may be nil.
@@ -64,6 +82,7 @@ func AddressOf(p *state.Contact, channel string) string {
 }
 
 // removeGoneAddress removes an address that a provider has reported as nonexistent, if the user still has it. It returns the removed devices.
+// Only commands from below fsm.SuppressionLevel lead here.
 func removeGoneAddress(tx *fsm.Tx, user, channel string, gone *state.Gone) (*state.Dropped, error) {
 	u, err := userOf(tx, user)
 	if err != nil {
@@ -90,15 +109,16 @@ func removeGoneAddress(tx *fsm.Tx, user, channel string, gone *state.Gone) (*sta
 			profile.VoicePhone = ""
 		}
 
-		setProfile(u, profile)
+		setProfile(tx, u, profile)
 		storeUser(tx, u)
 	}
 
 	return &state.Dropped{}, nil
 }
 
-// suppress disables a channel for a user, if the profile still has the given address.
-func suppress(tx *fsm.Tx, user, channel, address string) error {
+// suppressInProfile disables a channel for a user, if the profile still has the given address. It serves clusters below
+// fsm.SuppressionLevel, which have no suppression list.
+func suppressInProfile(tx *fsm.Tx, user, channel, address string) error {
 	u, err := userOf(tx, user)
 	if err != nil || address == "" || address != AddressOf(u.Profile, channel) || slices.Contains(u.Suppressed, channel) {
 		return err
@@ -107,6 +127,37 @@ func suppress(tx *fsm.Tx, user, channel, address string) error {
 	u.Suppressed = append(u.Suppressed, channel)
 	storeUser(tx, u)
 	return nil
+}
+
+// liftInProfile undoes suppressInProfile.
+func liftInProfile(tx *fsm.Tx, req *state.LiftInProfile) (*state.Lifted, error) {
+	u, err := userOf(tx, req.User)
+	if err != nil {
+		return nil, err
+	}
+
+	before := len(u.Suppressed)
+	u.Suppressed = slices.DeleteFunc(u.Suppressed, func(channel string) bool { return matchesFilter(req.Channel, channel) })
+	if len(u.Suppressed) < before {
+		storeUser(tx, u)
+	}
+	return &state.Lifted{Count: uint32(before - len(u.Suppressed))}, nil
+}
+
+// RecipientHash returns a 48-bit hash of a user id. Together with the user's hash slot, it identifies the user in a Message-ID.
+func RecipientHash(user string) uint64 { return xxh3.HashStringSeed(user, 1) >> 16 }
+
+// findRecipient scans the keys of one hash slot for the user with a given RecipientHash.
+func findRecipient(v *fsm.View, req *state.FindRecipient) (*state.UserRef, error) {
+	found := &state.UserRef{}
+	prefix := append([]byte{users.Prefix}, slotKey(uint16(req.Slot))...)
+	err := message.EachRaw(v, prefix, kv.PrefixEnd(prefix), func(key, _ []byte) (bool, error) {
+		if id := string(key[len(prefix) : len(key)-1]); RecipientHash(id) == req.Hash {
+			found.User = id
+		}
+		return found.User == "", nil
+	})
+	return found, err
 }
 
 // findUsers scans up to req.Limit users after the cursor, and returns those in the audience.

@@ -47,6 +47,15 @@ func (s *service) putDevice(ctx context.Context, req *pb.PushDevice) (*pb.Accept
 			return nil, err
 		}
 	}
+
+	// A registration shows that the token is alive, whatever a provider has said before.
+	if shards.HasSuppressionList(s.node) {
+		lift := machine.LiftGoneDevice(shards.DeviceAddress(device.Address), req.UserId)
+		if _, err := shards.Named[state.Lifted](ctx, s.node, "revive", machine.OpLift, lift); err != nil {
+			return nil, err
+		}
+	}
+
 	return &pb.Accepted{}, shards.ReleaseAddresses(ctx, s.node, staged.Dropped)
 }
 

@@ -226,8 +226,8 @@ var receiptTypes = map[string]state.Receipt_Type{
 	"acknowledged": state.Receipt_ACKNOWLEDGED, "bounced": state.Receipt_BOUNCED, "complained": state.Receipt_COMPLAINED,
 }
 
-// planEvent validates a RecordEvent request and turns it into a command that records a delivery receipt.
-func (s *service) planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (serve.Step, error) {
+// recordEvent validates a RecordEvent request and records its delivery receipt.
+func (s *service) recordEvent(ctx context.Context, req *pb.ReceiptRequest) (*pb.Accepted, error) {
 	var c check.Fields
 	c.Add(check.UserID("user_id", req.UserId))
 
@@ -240,8 +240,8 @@ func (s *service) planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (
 	}
 
 	suppresses := kind == state.Receipt_BOUNCED || kind == state.Receipt_COMPLAINED
-	if suppresses && tickets.IsTicketPrincipal(who.Principal) { // suppression also blocks mandatory messages, such as security alerts
-		return serve.Step{}, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", req.Type)
+	if suppresses && tickets.IsTicketPrincipal(access.From(ctx)) { // suppression also blocks mandatory messages, such as security alerts
+		return nil, serve.Errorf(serve.PermissionDenied, "a ticket cannot report %s: report it from your service", req.Type)
 	}
 	if suppresses && req.Channel != pb.Email && req.Channel != pb.SMS && req.Channel != pb.Voice {
 		c.Failf("%.64s suppresses an address, so it is only for email, sms and voice: use a preference or delete the device", req.Type)
@@ -249,8 +249,17 @@ func (s *service) planEvent(req *pb.ReceiptRequest, who serve.RequestIdentity) (
 
 	id, err := parseJobID(req.JobId)
 	c.Add(err)
+	if c.Err != nil {
+		return nil, c.Err
+	}
 
 	receipt := &state.Receipt{User: req.UserId, Id: id, Channel: req.Channel, Type: kind}
-	receipt.FromTicket = tickets.IsTicketPrincipal(who.Principal) && serve.AllHaveLevel(s.node, machine.DigestKeyLevel)
-	return shards.Step(machine.OpReceipt, receipt, accepted[*state.Empty]), c.Err
+	receipt.FromTicket = tickets.IsTicketPrincipal(access.From(ctx)) && serve.AllHaveLevel(s.node, machine.DigestKeyLevel)
+
+	if suppresses && shards.HasSuppressionList(s.node) {
+		_, err = s.recordBounce(ctx, receipt, req.Type, tenant.From(ctx, serve.Write, Area).Patterns())
+	} else {
+		_, err = shards.Next[state.Suppression](ctx, shards.Begin(ctx, s.node), machine.OpReceipt, receipt)
+	}
+	return &pb.Accepted{}, err
 }

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"html/template"
 	"net/http"
-	"slices"
 	"strings"
 	"time"
 
@@ -69,14 +68,10 @@ func (s *service) unsubscribe(w http.ResponseWriter, r *http.Request) error {
 	return writeUnsubscribePage(w, optOut, true)
 }
 
-// executeOnce executes the command of an HTTP request, once for its idempotency key if it has one. The command's errors of the
-// ignored kinds count as success.
-func (s *service) executeOnce(ctx context.Context, op uint8, command proto.Message, ignored ...serve.Kind) error {
+// executeOnce executes the command of an HTTP request, once for its idempotency key if it has one.
+func (s *service) executeOnce(ctx context.Context, op uint8, command proto.Message) error {
 	_, err := serve.Once(ctx, s.table, command, func(ctx context.Context) (*pb.Accepted, error) {
 		_, err := shards.Next[state.Empty](ctx, shards.Begin(ctx, s.node), op, command)
-		if slices.Contains(ignored, serve.KindOf(err)) {
-			err = nil
-		}
 		return &pb.Accepted{}, err
 	})
 	return err
@@ -139,12 +134,7 @@ func (s *service) callback(w http.ResponseWriter, r *http.Request) error {
 		User: c.User, Id: c.Notification, Channel: c.Channel, Attempt: c.Attempt, Type: twilioReceipts[status],
 		Detail: strings.ToValidUTF8(strings.TrimSpace(fmt.Sprintf("%.20s %.10s", status, code)), ""),
 	}
-	if receipt.Type == state.Receipt_UNDELIVERED && channel.IsGoneCode(code) {
-		receipt.Type = state.Receipt_GONE
-	}
-
-	// A retry would not fix the ignored errors.
-	if err := s.executeOnce(r.Context(), machine.OpReceipt, receipt, serve.NotFound, serve.Conflict); err != nil {
+	if err := s.recordCallback(r.Context(), receipt, code); err != nil {
 		return err
 	}
 

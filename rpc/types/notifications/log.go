@@ -42,7 +42,7 @@ func showLog(log *state.Log) proto.Message {
 func showDelivery(d *state.Delivery) *pb.LoggedDelivery {
 	resp := &pb.LoggedDelivery{
 		Channel: d.Channel, State: strings.ToLower(d.State.String()), Reason: d.Reason, Detail: d.Detail, Provider: d.Provider,
-		Attempts: d.Attempts, UpdatedAt: timestamp(d.UpdatedAt),
+		Attempts: d.Attempts, MessageId: d.MessageId, UpdatedAt: timestamp(d.UpdatedAt),
 	}
 
 	switch {

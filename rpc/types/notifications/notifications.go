@@ -108,7 +108,7 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),
 		serve.Handled("CancelNotifications", 0, serve.Write, serve.DataChange, s.cancel).Filtered(),
 		serve.Handled("ListOpenJobs", 0, serve.Read, serve.Traffic, s.listOpenJobs).Filtered(),
-		serve.On(serve.Planned("RecordEvent", 0, serve.Write, serve.Traffic, s.planEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
+		serve.On(serve.Handled("RecordEvent", 0, serve.Write, serve.Traffic, s.recordEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
 			WithAuditDiff(pb.Notifications_GetTemplate_FullMethodName),
@@ -118,7 +118,7 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("ListTemplates", 0, serve.Read, serve.Traffic, s.listTemplates).Filtered(),
 		serve.On(serve.Handled("Stats", 0, serve.Read, serve.Traffic, s.stats), (*pb.TemplateStatsRequest).GetTemplateId),
 
-		serve.On(serve.Planned("PutProfile", 0, serve.Write, serve.Traffic, s.planPutProfile), (*pb.Recipient).GetUserId).ReplaysCommands(),
+		serve.On(serve.Handled("PutProfile", 0, serve.Write, serve.Traffic, s.putProfile), (*pb.Recipient).GetUserId).ReplaysCommands(),
 		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), userID),
 		serve.On(serve.Handled("PutDevice", 0, serve.Write, serve.Traffic, s.putDevice), (*pb.PushDevice).GetUserId),
 		serve.On(serve.Handled("DeleteDevice", 0, serve.Write, serve.Traffic, s.deleteDevice), (*pb.PushDeviceRequest).GetUserId),
@@ -137,6 +137,11 @@ func (s *service) ops() []serve.Op {
 		serve.HTTP(unsubscribeRoute, serve.Write, serve.Traffic, s.unsubscribe).Public().HonorsKey(),
 		serve.HTTP(clickRoute, serve.Read, serve.Traffic, s.click).Public(),
 		serve.HTTP(callbackRoute, serve.Write, serve.Traffic, s.callback).Public().HonorsKey(),
+
+		serve.Handled("ListSuppressions", 0, serve.Read, serve.DataRead, s.listSuppressions).Filtered(),
+		serve.Handled("ImportSuppressions", 0, serve.Write, serve.DataChange, s.importSuppressions).Filtered(),
+		serve.Handled("LiftSuppression", 0, serve.Write, serve.DataChange, s.liftSuppression).Filtered(),
+		serve.Handled("ReportBounce", 0, serve.Write, serve.Traffic, s.reportBounce).Filtered(),
 
 		serve.Handled("PutProvider", 0, serve.Admin, serve.ConfigChange, s.providers.Put).WithAuditDiffInList(providerList, "providers").
 			WithRedactedFingerprint(provider.WithoutSecret),

@@ -51,6 +51,11 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 		Attribute: func(name string) (string, bool) { return machine.AttributeOf(user, name) },
 	}
 
+	suppressions, err := s.suppressionsOf(ctx, user)
+	if err != nil {
+		return nil, err
+	}
+
 	resp := &pb.NotificationPreview{Variant: variant.GetName()}
 	due := at + variant.GetDelay() + plan.Digest
 	for _, name := range plan.Channels {
@@ -68,6 +73,9 @@ func (s *service) preview(ctx context.Context, req *pb.NotificationPreviewReques
 			Html: out.HTML, From: showMailbox(out.From), ReplyTo: showMailbox(out.ReplyTo), Headers: out.Headers,
 		}
 
+		if d.Skipped == "" && shards.Blocker(suppressions, user, plan, name) != nil {
+			d.Skipped = machine.ReasonSuppressed
+		}
 		if d.Skipped == "" && !s.sender.HasProvider(user, name) {
 			d.Skipped = machine.ReasonNoProvider
 		}

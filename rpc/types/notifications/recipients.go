@@ -5,7 +5,6 @@ import (
 	"context"
 	"fmt"
 	"maps"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -25,16 +24,14 @@ import (
 
 const maxAttributes, maxAttributeValue = 32, 256
 
-// phoneNumber matches a number in E.164 format.
-var phoneNumber = regexp.MustCompile(`^\+[1-9][0-9]{2,14}$`)
-
 func checkPhone(c *check.Fields, what, number string) {
-	if number != "" && !phoneNumber.MatchString(number) {
+	if number != "" && !shards.IsPhoneNumber(number) {
 		c.Failf("%s is not valid: use + and the digits with the country code, such as +4930123456", what)
 	}
 }
 
-func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (serve.Step, error) {
+// contactOf validates a profile and returns it in its stored form.
+func (s *service) contactOf(req *pb.Recipient) (*state.Contact, error) {
 	var c check.Fields
 	c.Add(check.UserID("user_id", req.UserId))
 
@@ -51,8 +48,8 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 		c.Failf("language %.64q is not a language tag such as de or pt-BR", req.Language)
 	}
 
-	// suppressed and devices are output-only. A client may send back the values that it has read, and they are ignored. Reject values that
-	// cannot have come from a response, so that the client does not believe that they were stored.
+	// suppressed and devices are output-only. A client may send back the values that it has read. Reject values that cannot have come
+	// from a response, so that the client does not believe that they were stored.
 	checkChannels(&c, req.Suppressed)
 	c.AtMost("devices", len(req.Devices), machine.MaxDevices, "entries")
 
@@ -70,8 +67,52 @@ func (s *service) planPutProfile(req *pb.Recipient, _ serve.RequestIdentity) (se
 		profile.Attributes = append(profile.Attributes, &state.Attribute{Name: name, Value: req.Attributes[name]})
 	}
 
-	show := func(u *state.User) proto.Message { return showProfile(u) }
-	return shards.Step(machine.OpPutProfile, &state.PutProfile{User: req.UserId, Profile: profile}, show), c.Err
+	return profile, c.Err
+}
+
+func (s *service) putProfile(ctx context.Context, req *pb.Recipient) (*pb.Recipient, error) {
+	profile, err := s.contactOf(req)
+	if err != nil {
+		return nil, err
+	}
+	if err := s.checkSuppressed(ctx, req, profile); err != nil {
+		return nil, err
+	}
+
+	u, err := shards.Next[state.User](ctx, shards.Begin(ctx, s.node), machine.OpPutProfile, &state.PutProfile{User: req.UserId, Profile: profile})
+	if err != nil {
+		return nil, err
+	}
+	return s.showProfile(ctx, u)
+}
+
+// checkSuppressed rejects a request whose field suppressed names a channel on which neither the stored nor the new address is
+// suppressed. The field cannot add an entry: a client that reads a profile and replaces its bounced address would suppress the new one.
+func (s *service) checkSuppressed(ctx context.Context, req *pb.Recipient, profile *state.Contact) error {
+	if len(req.Suppressed) == 0 {
+		return nil
+	}
+
+	stored, err := s.user(ctx, req.UserId)
+	if err != nil {
+		return err
+	}
+
+	var suppressed []string
+	for _, u := range []*state.User{stored, {Id: req.UserId, Profile: profile}} {
+		shown, err := s.showProfile(ctx, u)
+		if err != nil {
+			return err
+		}
+		suppressed = append(suppressed, shown.Suppressed...)
+	}
+
+	for _, name := range req.Suppressed {
+		if !slices.Contains(suppressed, name) {
+			return serve.Invalidf("suppressed has %s, but a profile cannot suppress an address: import it into the suppression list first", name)
+		}
+	}
+	return nil
 }
 
 func (s *service) checkZone(what, name string) error {
@@ -84,11 +125,23 @@ func (s *service) checkZone(what, name string) error {
 	return nil
 }
 
-func showProfile(u *state.User) *pb.Recipient {
+// showProfile returns a user's profile, with the current state of its addresses on the suppression list.
+func (s *service) showProfile(ctx context.Context, u *state.User) (*pb.Recipient, error) {
+	entries, err := s.suppressionsOf(ctx, u)
+	if err != nil {
+		return nil, err
+	}
+
 	p := u.Profile
 	resp := &pb.Recipient{
 		UserId: u.Id, Email: p.GetEmail(), Phone: p.GetPhone(), VoicePhone: p.GetVoicePhone(), Timezone: p.GetTimezone(), Language: p.GetLanguage(),
-		Attributes: make(map[string]string), Suppressed: u.Suppressed,
+		Attributes: make(map[string]string),
+	}
+
+	for _, name := range []string{pb.Email, pb.SMS, pb.Voice} {
+		if slices.ContainsFunc(entries, func(e *state.Suppression) bool { return e.Channel == name }) {
+			resp.Suppressed = append(resp.Suppressed, name)
+		}
 	}
 
 	for _, a := range p.GetAttributes() {
@@ -96,11 +149,17 @@ func showProfile(u *state.User) *pb.Recipient {
 	}
 
 	for _, d := range u.Devices {
-		if d.Active {
-			resp.Devices = append(resp.Devices, &pb.PushDevice{UserId: u.Id, DeviceId: d.Id, Platform: d.Platform, Provider: d.Provider})
+		if !d.Active {
+			continue
 		}
+
+		address := shards.DeviceAddress(d.Address)
+		resp.Devices = append(resp.Devices, &pb.PushDevice{
+			UserId: u.Id, DeviceId: d.Id, Platform: d.Platform, Provider: d.Provider,
+			Suppressed: slices.ContainsFunc(entries, func(e *state.Suppression) bool { return e.Address == address }),
+		})
 	}
-	return resp
+	return resp, nil
 }
 
 func (s *service) user(ctx context.Context, id string) (*state.User, error) {
@@ -118,7 +177,7 @@ func (s *service) getProfile(ctx context.Context, req *pb.RecipientRequest) (*pb
 	if !machine.IsKnown(u) {
 		return nil, fsm.Errorf(fsm.NotFound, "the user has no profile")
 	}
-	return showProfile(u), nil
+	return s.showProfile(ctx, u)
 }
 
 const maxFrequencyCap = 1000

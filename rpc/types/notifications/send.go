@@ -211,6 +211,7 @@ func (s *service) planJob(ctx context.Context, req jobRequest, j *state.Job) err
 
 	plan := planOf(template.Source)
 	plan.Variables = variables
+	plan.Senders = s.sendersOf(ctx)
 	if len(req.GetChannels()) > 0 {
 		plan.Channels = req.GetChannels()
 	}

@@ -24,6 +24,7 @@ func (s *service) userData() *serve.UserData {
 		Kinds: []serve.UserRecords{
 			{Kind: "profile", Export: s.exportProfile},
 			{Kind: "preferences", Export: s.exportPreferences},
+			{Kind: "suppression", Export: s.exportSuppressions},
 			{Kind: "notification", Export: s.exportLog},
 			{Kind: "inbox_item", Export: s.exportInbox},
 			{Kind: "job", Export: s.exportJobs},
@@ -41,7 +42,9 @@ func (s *service) exportProfile(ctx context.Context, u serve.User, _ string) ([]
 	if row.Profile == nil && len(row.Devices) == 0 {
 		return nil, "", nil
 	}
-	return []proto.Message{showProfile(row)}, "", nil
+
+	profile, err := s.showProfile(ctx, row)
+	return []proto.Message{profile}, "", err
 }
 
 func (s *service) exportPreferences(ctx context.Context, u serve.User, _ string) ([]proto.Message, string, error) {
@@ -149,6 +152,10 @@ func (s *service) eraseUser(ctx context.Context, u serve.User) error {
 	// This comes first, because a job that still lists the user would recreate the data. The tombstone that OpErase stores
 	// only makes a running fan-out read its list again.
 	if err := s.unlist(ctx, u.ID); err != nil {
+		return err
+	}
+
+	if err := s.eraseSuppressions(ctx, u.ID); err != nil {
 		return err
 	}
 

@@ -52,6 +52,8 @@ type Message struct {
 	UserLanguage string
 	// Address is an e-mail address, a phone number, a device's push token or the endpoint of a Web Push subscription.
 	Address string
+	// MessageID is the Message-ID header of a mail, with its angle brackets. If it is empty, the header is derived from ID.
+	MessageID string
 	// PublicKey and Auth are the encryption keys of a Web Push subscription.
 	PublicKey, Auth []byte
 	// Unsubscribe is the opt-out link, or empty. Callback is the URL for delivery receipts.
@@ -119,6 +121,8 @@ type Result struct {
 	Scope Scope
 	// GoneSince is when the address ceased to exist, if that is known.
 	GoneSince time.Time
+	// Stopped is true if the outcome is Gone because the recipient has opted out at the provider, as with an SMS STOP.
+	Stopped bool
 }
 
 const maxDetailBytes = 200

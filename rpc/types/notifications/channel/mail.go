@@ -13,6 +13,8 @@ import (
 
 	"github.com/wneessen/go-mail"
 	"golang.org/x/net/idna"
+
+	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 )
 
 // maxAddressBytes is the maximum length of an SMTP path without its brackets (RFC 5321, section 4.5.3.1.3).
@@ -33,6 +35,19 @@ func MailAddress(address string) (string, error) {
 	return address[:at+1] + domain, nil
 }
 
+// SenderDomain returns the ASCII domain of the address from which an SMTP provider sends a message.
+func SenderDomain(p *pb.Provider, m *Message) string {
+	address := p.From
+	if m.From != nil {
+		address = m.From.Address
+	} else if parsed, err := netmail.ParseAddress(address); err == nil {
+		address = parsed.Address
+	}
+
+	ascii, _ := MailAddress(address) // validated when it was stored
+	return ascii[strings.LastIndexByte(ascii, '@')+1:]
+}
+
 // compose encodes a message as a MIME mail. Both addresses must have been validated by MailAddress.
 func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 	msg := mail.NewMsg(mail.WithNoDefaultUserAgent())
@@ -40,8 +55,8 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 		return nil, err
 	}
 
-	// The Message-ID uses a fixed domain instead of the sender's, so that it is the same if the mail is retried through another provider.
-	msg.SetMessageIDWithValue(hex.EncodeToString(m.ID[:]) + "@holdfast.invalid")
+	// The default has a fixed domain, so that it is the same if the mail is retried through another provider.
+	msg.SetMessageIDWithValue(cmp.Or(strings.Trim(m.MessageID, "<>"), hex.EncodeToString(m.ID[:])+"@holdfast.invalid"))
 	msg.SetGenHeaderPreformatted(mail.HeaderSubject, encodeHeader(m.Title))
 	msg.SetGenHeader("Auto-Submitted", "auto-generated") // suppresses out-of-office replies (RFC 3834)
 	if m.Unsubscribe != "" {
@@ -70,7 +85,9 @@ func compose(from *netmail.Address, to string, m *Message) ([]byte, error) {
 
 	var text bytes.Buffer
 	_, err := msg.WriteTo(&text)
-	return text.Bytes(), err
+
+	// go-mail moves a long id to a line of its own, which not every parser of bounces handles.
+	return bytes.Replace(text.Bytes(), []byte("Message-ID:\r\n <"), []byte("Message-ID: <"), 1), err
 }
 
 // lineBreaks converts all line breaks to CRLF. After a bare CR and a non-ASCII character, Go's quoted-printable encoder would drop the

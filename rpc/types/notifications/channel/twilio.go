@@ -114,6 +114,7 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 		result.Outcome = Unknown
 	case IsGoneCode(strconv.Itoa(body.Code)):
 		result.Outcome = Gone
+		result.Stopped = IsStopCode(strconv.Itoa(body.Code))
 	case resp.Status == http.StatusNotFound: // the URL or the account is wrong
 		result.Outcome = Retry
 	}
@@ -126,6 +127,9 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 
 // IsGoneCode reports whether a Twilio error code means that a number is unsubscribed, invalid or not mobile.
 func IsGoneCode(code string) bool { return code == "21610" || code == "21211" || code == "21614" }
+
+// IsStopCode reports whether a Twilio error code means that the recipient has replied STOP.
+func IsStopCode(code string) bool { return code == "21610" }
 
 // SignedByTwilio reports whether a callback has a valid Twilio signature. target is the callback URL that Twilio was given.
 func SignedByTwilio(secret, target string, form url.Values, signature string) bool {

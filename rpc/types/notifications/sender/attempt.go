@@ -152,7 +152,11 @@ func (t *term) startAttempt(ctx context.Context, d *delivery, o option, p *page)
 		memberCount := len(d.work.Notifications)
 		m, step := t.compose(ctx, d, o.provider.Transport.Fits)
 		if m != nil {
-			step = &state.Step{Action: &state.Step_Begin{Begin: &state.Begin{Attempt: attempt, Provider: o.provider.Config.Name}}}
+			if step = t.recheckSuppressions(ctx, d, o); step != nil {
+				m = nil
+			} else {
+				step = t.beginStep(d, o, m, attempt)
+			}
 		}
 
 		// Wait for the step's result even if this node loses leadership: if the Begin step commits, this node can still send the message.
@@ -200,10 +204,7 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 
 	report := &state.Report{Target: d.target(), Attempt: attempt, End: endForResult(result), Tried: d.Tried, Done: d.Done}
 	if result.Outcome == channel.Gone {
-		report.Gone = &state.Gone{Address: m.Address}
-		if !result.GoneSince.IsZero() {
-			report.Gone.Since = result.GoneSince.UnixMilli()
-		}
+		t.suppressGone(d, o, m, result)
 	}
 	t.planRetry(d, o, result, report)
 	return report
@@ -309,11 +310,7 @@ func (s *Sender) report(req *state.Report) {
 
 	for {
 		ctx, cancel := context.WithTimeout(retryCtx, serve.RequestTimeout)
-		dropped, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, req)
-		if err == nil {
-			_ = shards.ReleaseAddresses(ctx, s.Node, dropped.Devices) // on failure, the next registration takes the address over
-		}
-
+		_, err := shards.Do[state.Dropped](ctx, s.Node, machine.OpReport, req)
 		cancel()
 		if err == nil || sleep.For(retryCtx, 100*time.Millisecond) != nil {
 			return

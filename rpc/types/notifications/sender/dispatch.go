@@ -5,7 +5,6 @@ import (
 	"context"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"time"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -36,11 +35,12 @@ type delivery struct {
 	*state.Delivery
 	notification *state.Notification
 	plan         *state.Plan
+	suppressions suppressionCheck
 }
 
 func deliveryOf(w *state.Work) *delivery {
 	n := w.Notifications[0]
-	return &delivery{w, machine.DeliveryOf(n, w.Channel), n, n.Plan}
+	return &delivery{work: w, Delivery: machine.DeliveryOf(n, w.Channel), notification: n, plan: n.Plan}
 }
 
 func (d *delivery) target() *state.Target {
@@ -117,6 +117,9 @@ func (t *term) plan(d *delivery, isDropped bool) (*state.Step, []option) {
 		return &state.Step{Action: &state.Step_Schedule{Schedule: start}}, nil
 	}
 
+	if step := t.applySuppressions(d); step != nil {
+		return step, nil
+	}
 	if quietEnd := t.AfterQuietHours(now, d.plan, user, d.Channel); quietEnd > now {
 		return postponeStep(quietEnd, machine.ReasonQuietHours), nil
 	}
@@ -212,9 +215,7 @@ func postponeStep(until int64, reason string) *state.Step {
 
 // endStep returns a step that gives a delivery its final state.
 func endStep(outcome state.State, reason, detail string) *state.Step {
-	const maxDetail = 300
-	detail = strings.ToValidUTF8(detail[:min(len(detail), maxDetail)], "")
-	return &state.Step{Action: &state.Step_End{End: &state.End{State: outcome, Reason: reason, Detail: detail}}}
+	return &state.Step{Action: &state.Step_End{End: &state.End{State: outcome, Reason: reason, Detail: shards.TruncateDetail(detail)}}}
 }
 
 // step executes a step for a delivery, and reports whether its action was taken.

@@ -220,6 +220,8 @@ func (p *page) recordResult(w *state.Work, moved bool, err error) {
 // processEntries processes a page's entries concurrently, and waits for their steps.
 func (t *term) processEntries(ctx context.Context, queue string, entries []*state.Work, p *page) {
 	defer p.steps.Wait()
+
+	var due []*delivery
 	for _, w := range entries {
 		p.hasBulk = p.hasBulk || isBulk(w)
 		switch {
@@ -229,7 +231,12 @@ func (t *term) processEntries(ctx context.Context, queue string, entries []*stat
 		case queue == machine.SendingQueue:
 			p.do(w, func() (bool, error) { return t.recoverAttempt(ctx, deliveryOf(w)) })
 		default:
-			t.dispatch(ctx, deliveryOf(w), p)
+			due = append(due, deliveryOf(w))
 		}
+	}
+
+	t.checkSuppressions(ctx, due...)
+	for _, d := range due {
+		t.dispatch(ctx, d, p)
 	}
 }

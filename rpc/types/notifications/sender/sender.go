@@ -119,6 +119,9 @@ type term struct {
 	// shouldDrop.
 	dropBefore atomic.Int64
 
+	// unavailableUntil maps the id of a shard to the time.Time until which its part of the suppression list is not read.
+	unavailableUntil sync.Map
+
 	cursorsMu sync.Mutex
 	cursors   map[string]*queueCursor
 }

@@ -59,6 +59,12 @@ func Next[R any, P message.Pointer[R]](ctx context.Context, r *Request, op uint8
 	return calls.DoOnce[R, P](ctx, r.Node, r.Caller, r.sent, slotOf(req), Call(op, req))
 }
 
+// Named executes a command as a step of the request in ctx (see serve.StepCaller). Unlike Next, it suits commands that depend on what
+// the request has read, or that are sent concurrently. name must identify the command's target.
+func Named[R any, P message.Pointer[R]](ctx context.Context, n serve.Node, name string, op uint8, req proto.Message) (P, error) {
+	return calls.DoOnce[R, P](ctx, n, serve.StepCaller(ctx, n, name), 1, slotOf(req), Call(op, req))
+}
+
 // AddressKey returns the key of the row that records which user owns a device address.
 func AddressKey(address string) string {
 	hash := sha256.Sum256([]byte(address))
