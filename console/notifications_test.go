@@ -39,6 +39,11 @@ func TestNotificationTrackCancelErase(t *testing.T) {
 		c.as("read:notifications").get("notification-job?id=" + yearly).status(200).lacks("notification-cancel")
 		c.get("notification-job?id=" + yearly).submit("notification-cancel").submit("notification-cancel").has("The job is cancelled")
 
+		c.get("notification-suppressions").submit("notification-suppress", "addresses", "Bob@example.com, +4930123456").has("Suppressed 2 of 2")
+		c.as("read:notifications").get("notification-suppressions").has("bob@example.com").lacks("notification-lift")
+		c.get("notification-suppressions?address=bob@example.com").submit("notification-lift").submit("notification-lift").has("Lifted")
+		c.get("notification-suppressions").has("4930123456").lacks("bob@example.com")
+
 		log := c.get("notification-log?user=ann").has("delivered", "no_address")
 		log.submit("notification-erase").has("opt-outs no longer apply").submit("notification-erase", "_name", "ann").has("Erased ann", "no notifications")
 	})

@@ -163,6 +163,8 @@ type Delivery struct {
 	// Provider is the name of the provider.
 	Provider string
 	Attempts int
+	// MessageID is the Message-ID of a mail, with its angle brackets.
+	MessageID string
 	// DueAt is when a pending delivery is next processed.
 	DueAt     time.Time
 	UpdatedAt time.Time
@@ -186,6 +188,7 @@ func logEntryOf(logged *notificationspb.LoggedNotification) *LogEntry {
 			Detail:    d.Detail,
 			Provider:  d.Provider,
 			Attempts:  int(d.Attempts),
+			MessageID: d.MessageId,
 			DueAt:     conn.TimeOf(d.DueAt),
 			UpdatedAt: conn.TimeOf(d.UpdatedAt),
 		})

@@ -13,7 +13,7 @@ type ProfileConfig struct {
 	Email string
 	// Phone has the form "+4930123456".
 	Phone string
-	// VoicePhone is the number for calls, if it differs from Phone. A Phone that cannot receive SMS is moved here.
+	// VoicePhone is the number for calls, if it differs from Phone.
 	VoicePhone string
 	// Zone is an IANA time zone such as "Europe/Berlin". The default is UTC.
 	Zone string
@@ -27,7 +27,7 @@ type ProfileConfig struct {
 type Profile struct {
 	UserID string
 	ProfileConfig
-	// Suppressed lists the channels whose address receives nothing, because of a bounce or a complaint.
+	// Suppressed lists the channels on which the user's address is on the suppression list; see [Service.ListSuppressions].
 	Suppressed []Channel
 	Devices    []Device
 }
@@ -56,7 +56,7 @@ func profileOf(r *notificationspb.Recipient) *Profile {
 
 	profile := &Profile{UserID: r.UserId, ProfileConfig: config, Suppressed: convertStrings[Channel](r.Suppressed)}
 	for _, d := range r.Devices {
-		profile.Devices = append(profile.Devices, Device{ID: d.DeviceId, Platform: Platform(d.Platform), Provider: d.Provider})
+		profile.Devices = append(profile.Devices, Device{ID: d.DeviceId, Platform: Platform(d.Platform), Provider: d.Provider, Suppressed: d.Suppressed})
 	}
 	return profile
 }
@@ -124,6 +124,8 @@ type Device struct {
 	ID       string
 	Platform Platform
 	Provider string
+	// Suppressed is true if the device is on the suppression list, usually because its provider has reported the token as dead.
+	Suppressed bool
 }
 
 // PutDevice registers a device for push messages. If its token is registered to another user, that registration is removed. A user can

@@ -136,6 +136,7 @@ func (c *cluster) seedNotifications(t *testing.T) {
 		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann", %s]}`, id, xssPayload)
 		c.call(t, "POST notifications/send", `{"template_id": %s, "user_ids": ["ann"], "cron": "@yearly"}`, id)
 	}
+	c.call(t, "POST notification-suppressions", `{"suppressions": [{"address": "old@example.com", "detail": %s}]}`, xssPayload)
 }
 
 func (c *cluster) seedFiles(t *testing.T) {

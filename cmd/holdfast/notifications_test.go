@@ -55,6 +55,11 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 	expect("cancel "+job.ID, "cancelled", cli.ExitOK)
 	expect("provider put hook --kind webhook --url https://example.com/hook", "whsec_", cli.ExitOK)
 	expect("provider delete hook", "done", cli.ExitOK)
+	noError(t, os.WriteFile(file, []byte("email,reason\nAnn@example.com,HardBounce\nnobody,HardBounce\n"), 0o600))
+	expect("suppression import "+file, "line 3", cli.ExitRejected)
+	expect("suppression list --user ann", "ann@example.com email bounced", cli.ExitOK)
+	expect("suppression lift --address ann@example.com", "done", cli.ExitOK)
+	expect("suppression report complained --address bob@example.com", "complained", cli.ExitOK)
 	expect("erase ann", "done", cli.ExitOK)
 	expect("profile get ann", "no profile", cli.ExitRejected)
 }

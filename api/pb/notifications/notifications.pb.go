@@ -1738,11 +1738,13 @@ type Recipient struct {
 	Language string `protobuf:"bytes,5,opt,name=language,proto3" json:"language,omitempty"`
 	// For segments, and for the function attribute in templates. At most 32.
 	Attributes map[string]string `protobuf:"bytes,6,rep,name=attributes,proto3" json:"attributes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Set by the server: the channels whose address has bounced or complained.
+	// Set by the server: those of email, sms and voice on which the user's address is suppressed. A request may repeat them, but is
+	// rejected if it names another channel; use ImportSuppressions.
 	Suppressed []string `protobuf:"bytes,7,rep,name=suppressed,proto3" json:"suppressed,omitempty"`
 	// Set by the server, without tokens and subscriptions.
 	Devices []*PushDevice `protobuf:"bytes,8,rep,name=devices,proto3" json:"devices,omitempty"`
-	// The number for voice calls, if it differs from phone. A phone number that cannot receive SMS is moved here.
+	// The number for voice calls, if it differs from phone. Below feature level 18, a phone number that could not receive SMS was moved
+	// here. The suppression list has replaced that.
 	VoicePhone    string `protobuf:"bytes,9,opt,name=voice_phone,json=voicePhone,proto3" json:"voice_phone,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1895,8 +1897,10 @@ type PushDevice struct {
 	// and webpush for a subscription.
 	Provider string `protobuf:"bytes,4,opt,name=provider,proto3" json:"provider,omitempty"`
 	// Exactly one of token and subscription.
-	Token         string            `protobuf:"bytes,5,opt,name=token,proto3" json:"token,omitempty"`
-	Subscription  *PushSubscription `protobuf:"bytes,6,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	Token        string            `protobuf:"bytes,5,opt,name=token,proto3" json:"token,omitempty"`
+	Subscription *PushSubscription `protobuf:"bytes,6,opt,name=subscription,proto3" json:"subscription,omitempty"`
+	// Output only: true if the device's token or subscription is on the suppression list.
+	Suppressed    bool `protobuf:"varint,7,opt,name=suppressed,proto3" json:"suppressed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1971,6 +1975,13 @@ func (x *PushDevice) GetSubscription() *PushSubscription {
 		return x.Subscription
 	}
 	return nil
+}
+
+func (x *PushDevice) GetSuppressed() bool {
+	if x != nil {
+		return x.Suppressed
+	}
+	return false
 }
 
 // PushSubscription is what PushSubscription.toJSON returns in a browser.
@@ -2573,6 +2584,8 @@ type LoggedDelivery struct {
 	Detail   string `protobuf:"bytes,4,opt,name=detail,proto3" json:"detail,omitempty"`
 	Provider string `protobuf:"bytes,5,opt,name=provider,proto3" json:"provider,omitempty"`
 	Attempts uint32 `protobuf:"varint,6,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// For email: the Message-ID of the last attempt, with its angle brackets.
+	MessageId string `protobuf:"bytes,12,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// When a pending delivery is next processed.
 	DueAt         *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=due_at,json=dueAt,proto3" json:"due_at,omitempty"`
 	UpdatedAt     *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=updated_at,json=updatedAt,proto3" json:"updated_at,omitempty"`
@@ -2650,6 +2663,13 @@ func (x *LoggedDelivery) GetAttempts() uint32 {
 		return x.Attempts
 	}
 	return 0
+}
+
+func (x *LoggedDelivery) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
 }
 
 func (x *LoggedDelivery) GetDueAt() *timestamppb.Timestamp {
@@ -3057,6 +3077,561 @@ func (x *InboxTicket) GetReadOnly() bool {
 	return false
 }
 
+// Suppression is an entry of the suppression list. It blocks messages to an address on one channel.
+type Suppression struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An e-mail address, a phone number, or the token or endpoint of a device. Responses have the normalized form: an e-mail address in
+	// lower case with an ASCII domain, a number in E.164 format, or "sha256:" and the hash of a token.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// "email", "sms", "voice" or "push". The default is email for an e-mail address, and sms for a number.
+	Channel string `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	// "bounced", "gone" (rejected by a provider), "stopped" (an SMS STOP) and "manual" (the default) block all messages.
+	// "complained" and "unsubscribed" block all but those of mandatory templates. "legacy" is output only: it is a suppression
+	// from below feature level 18, which is stored in a profile and listed only by user_id.
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The users to whom the entry applies, as a grant pattern: "*", a prefix such as "shop/*", or a user id.
+	Scope string `protobuf:"bytes,4,opt,name=scope,proto3" json:"scope,omitempty"`
+	// Human-readable, such as the provider's response. Up to 300 bytes.
+	Detail string `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
+	// The default is now.
+	CreatedAt     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Suppression) Reset() {
+	*x = Suppression{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Suppression) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Suppression) ProtoMessage() {}
+
+func (x *Suppression) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Suppression.ProtoReflect.Descriptor instead.
+func (*Suppression) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
+}
+
+func (x *Suppression) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Suppression) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *Suppression) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Suppression) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *Suppression) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *Suppression) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+type ListSuppressionsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most one of address and user_id. user_id selects the entries that apply to the user's current addresses and devices.
+	// With either, the response has a single page.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	UserId  string `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// The default is 100, the maximum 1000.
+	PageSize      uint32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSuppressionsRequest) Reset() {
+	*x = ListSuppressionsRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSuppressionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSuppressionsRequest) ProtoMessage() {}
+
+func (x *ListSuppressionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSuppressionsRequest.ProtoReflect.Descriptor instead.
+func (*ListSuppressionsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
+}
+
+func (x *ListSuppressionsRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *ListSuppressionsRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *ListSuppressionsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListSuppressionsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListSuppressionsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Ordered by scope, then by address.
+	Suppressions  []*Suppression `protobuf:"bytes,1,rep,name=suppressions,proto3" json:"suppressions,omitempty"`
+	NextPageToken string         `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListSuppressionsResponse) Reset() {
+	*x = ListSuppressionsResponse{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListSuppressionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListSuppressionsResponse) ProtoMessage() {}
+
+func (x *ListSuppressionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListSuppressionsResponse.ProtoReflect.Descriptor instead.
+func (*ListSuppressionsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
+}
+
+func (x *ListSuppressionsResponse) GetSuppressions() []*Suppression {
+	if x != nil {
+		return x.Suppressions
+	}
+	return nil
+}
+
+func (x *ListSuppressionsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type ImportSuppressionsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Up to 1000. Invalid entries are skipped and listed in the response.
+	Suppressions []*Suppression `protobuf:"bytes,1,rep,name=suppressions,proto3" json:"suppressions,omitempty"`
+	// The scope of entries that have none. The default is the pattern of the client's grant, if it has only one.
+	Scope string `protobuf:"bytes,2,opt,name=scope,proto3" json:"scope,omitempty"`
+	// Internal: the errors of the entries that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportSuppressionsRequest) Reset() {
+	*x = ImportSuppressionsRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportSuppressionsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportSuppressionsRequest) ProtoMessage() {}
+
+func (x *ImportSuppressionsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportSuppressionsRequest.ProtoReflect.Descriptor instead.
+func (*ImportSuppressionsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
+}
+
+func (x *ImportSuppressionsRequest) GetSuppressions() []*Suppression {
+	if x != nil {
+		return x.Suppressions
+	}
+	return nil
+}
+
+func (x *ImportSuppressionsRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *ImportSuppressionsRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
+}
+
+type ImportSuppressionsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of valid entries, including those that were already on the list.
+	Imported      uint32                 `protobuf:"varint,1,opt,name=imported,proto3" json:"imported,omitempty"`
+	Rejected      []*RejectedSuppression `protobuf:"bytes,2,rep,name=rejected,proto3" json:"rejected,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ImportSuppressionsResponse) Reset() {
+	*x = ImportSuppressionsResponse{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ImportSuppressionsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ImportSuppressionsResponse) ProtoMessage() {}
+
+func (x *ImportSuppressionsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ImportSuppressionsResponse.ProtoReflect.Descriptor instead.
+func (*ImportSuppressionsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *ImportSuppressionsResponse) GetImported() uint32 {
+	if x != nil {
+		return x.Imported
+	}
+	return 0
+}
+
+func (x *ImportSuppressionsResponse) GetRejected() []*RejectedSuppression {
+	if x != nil {
+		return x.Rejected
+	}
+	return nil
+}
+
+// RejectedSuppression describes an invalid entry that was skipped.
+type RejectedSuppression struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The zero-based index of the entry in the request.
+	Index         uint32 `protobuf:"varint,1,opt,name=index,proto3" json:"index,omitempty"`
+	Reason        string `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
+	Detail        string `protobuf:"bytes,3,opt,name=detail,proto3" json:"detail,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RejectedSuppression) Reset() {
+	*x = RejectedSuppression{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RejectedSuppression) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RejectedSuppression) ProtoMessage() {}
+
+func (x *RejectedSuppression) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RejectedSuppression.ProtoReflect.Descriptor instead.
+func (*RejectedSuppression) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *RejectedSuppression) GetIndex() uint32 {
+	if x != nil {
+		return x.Index
+	}
+	return 0
+}
+
+func (x *RejectedSuppression) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *RejectedSuppression) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+type LiftSuppressionRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Exactly one of address and user_id. user_id selects the entries that apply to the user's current addresses and devices.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	UserId  string `protobuf:"bytes,2,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// If set, only the entries with this channel or this scope are lifted.
+	Channel       string `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
+	Scope         string `protobuf:"bytes,4,opt,name=scope,proto3" json:"scope,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LiftSuppressionRequest) Reset() {
+	*x = LiftSuppressionRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LiftSuppressionRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LiftSuppressionRequest) ProtoMessage() {}
+
+func (x *LiftSuppressionRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LiftSuppressionRequest.ProtoReflect.Descriptor instead.
+func (*LiftSuppressionRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *LiftSuppressionRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *LiftSuppressionRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *LiftSuppressionRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *LiftSuppressionRequest) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+type BounceReport struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// "bounced" for a permanent failure, or "complained".
+	Type string `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
+	// The Message-ID of a mail from the last 30 days, with or without angle brackets.
+	MessageId string `protobuf:"bytes,2,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
+	// An e-mail address or a phone number. It is used if message_id is absent or unknown.
+	Address string `protobuf:"bytes,3,opt,name=address,proto3" json:"address,omitempty"`
+	// These two apply to address, and have the same defaults as in ImportSuppressions.
+	Channel string `protobuf:"bytes,4,opt,name=channel,proto3" json:"channel,omitempty"`
+	Scope   string `protobuf:"bytes,5,opt,name=scope,proto3" json:"scope,omitempty"`
+	// Human-readable, such as the diagnostic code of the bounce. Only the first 300 bytes are kept.
+	Detail        string `protobuf:"bytes,6,opt,name=detail,proto3" json:"detail,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *BounceReport) Reset() {
+	*x = BounceReport{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *BounceReport) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*BounceReport) ProtoMessage() {}
+
+func (x *BounceReport) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use BounceReport.ProtoReflect.Descriptor instead.
+func (*BounceReport) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *BounceReport) GetType() string {
+	if x != nil {
+		return x.Type
+	}
+	return ""
+}
+
+func (x *BounceReport) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
+func (x *BounceReport) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *BounceReport) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *BounceReport) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *BounceReport) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
 // Provider is an external service that delivers messages. docs/types/notifications.md describes the fields for each kind.
 type Provider struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -3084,7 +3659,7 @@ type Provider struct {
 
 func (x *Provider) Reset() {
 	*x = Provider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3096,7 +3671,7 @@ func (x *Provider) String() string {
 func (*Provider) ProtoMessage() {}
 
 func (x *Provider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3109,7 +3684,7 @@ func (x *Provider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Provider.ProtoReflect.Descriptor instead.
 func (*Provider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Provider) GetName() string {
@@ -3190,7 +3765,7 @@ type ListProvidersRequest struct {
 
 func (x *ListProvidersRequest) Reset() {
 	*x = ListProvidersRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3202,7 +3777,7 @@ func (x *ListProvidersRequest) String() string {
 func (*ListProvidersRequest) ProtoMessage() {}
 
 func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3215,7 +3790,7 @@ func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersRequest.ProtoReflect.Descriptor instead.
 func (*ListProvidersRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{52}
 }
 
 type ListProvidersResponse struct {
@@ -3227,7 +3802,7 @@ type ListProvidersResponse struct {
 
 func (x *ListProvidersResponse) Reset() {
 	*x = ListProvidersResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3239,7 +3814,7 @@ func (x *ListProvidersResponse) String() string {
 func (*ListProvidersResponse) ProtoMessage() {}
 
 func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3252,7 +3827,7 @@ func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersResponse.ProtoReflect.Descriptor instead.
 func (*ListProvidersResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListProvidersResponse) GetProviders() []*Provider {
@@ -3271,7 +3846,7 @@ type ProviderRequest struct {
 
 func (x *ProviderRequest) Reset() {
 	*x = ProviderRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3283,7 +3858,7 @@ func (x *ProviderRequest) String() string {
 func (*ProviderRequest) ProtoMessage() {}
 
 func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3296,7 +3871,7 @@ func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProviderRequest.ProtoReflect.Descriptor instead.
 func (*ProviderRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ProviderRequest) GetName() string {
@@ -3321,7 +3896,7 @@ type StoredProvider struct {
 
 func (x *StoredProvider) Reset() {
 	*x = StoredProvider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3333,7 +3908,7 @@ func (x *StoredProvider) String() string {
 func (*StoredProvider) ProtoMessage() {}
 
 func (x *StoredProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3346,7 +3921,7 @@ func (x *StoredProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredProvider.ProtoReflect.Descriptor instead.
 func (*StoredProvider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *StoredProvider) GetProvider() *Provider {
@@ -3575,7 +4150,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"1\n" +
 	"\x10RecipientRequest\x12\x1d\n" +
-	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"\xf3\x01\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\"\x93\x02\n" +
 	"\n" +
 	"PushDevice\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x1b\n" +
@@ -3583,7 +4158,10 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\bplatform\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\bplatform\x12 \n" +
 	"\bprovider\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\bprovider\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\tR\x05token\x12O\n" +
-	"\fsubscription\x18\x06 \x01(\v2+.holdfast.notifications.v1.PushSubscriptionR\fsubscription\"\xaf\x01\n" +
+	"\fsubscription\x18\x06 \x01(\v2+.holdfast.notifications.v1.PushSubscriptionR\fsubscription\x12\x1e\n" +
+	"\n" +
+	"suppressed\x18\a \x01(\bR\n" +
+	"suppressed\"\xaf\x01\n" +
 	"\x10PushSubscription\x12\x1a\n" +
 	"\bendpoint\x18\x01 \x01(\tR\bendpoint\x127\n" +
 	"\x04keys\x18\x02 \x01(\v2#.holdfast.notifications.v1.PushKeysR\x04keys\x122\n" +
@@ -3629,14 +4207,16 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\facknowledged\x18\a \x01(\bR\facknowledged\x12:\n" +
 	"\tvariables\x18\b \x01(\v2\x17.google.protobuf.StructH\x00R\tvariables\x88\x01\x01B\f\n" +
 	"\n" +
-	"_variables\"\x96\x02\n" +
+	"_variables\"\xb5\x02\n" +
 	"\x0eLoggedDelivery\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06detail\x18\x04 \x01(\tR\x06detail\x12\x1a\n" +
 	"\bprovider\x18\x05 \x01(\tR\bprovider\x12\x1a\n" +
-	"\battempts\x18\x06 \x01(\rR\battempts\x121\n" +
+	"\battempts\x18\x06 \x01(\rR\battempts\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\f \x01(\tR\tmessageId\x121\n" +
 	"\x06due_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x05dueAt\x129\n" +
 	"\n" +
 	"updated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"\x83\x01\n" +
@@ -3677,7 +4257,53 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
-	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xca\x02\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xc2\x01\n" +
+	"\vSuppression\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x18\n" +
+	"\achannel\x18\x02 \x01(\tR\achannel\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x14\n" +
+	"\x05scope\x18\x04 \x01(\tR\x05scope\x12\x16\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\x129\n" +
+	"\n" +
+	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\"\x94\x01\n" +
+	"\x17ListSuppressionsRequest\x12\x1e\n" +
+	"\aaddress\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\aaddress\x12\x1d\n" +
+	"\auser_id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06userId\x12\x1b\n" +
+	"\tpage_size\x18\x03 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\x8e\x01\n" +
+	"\x18ListSuppressionsResponse\x12J\n" +
+	"\fsuppressions\x18\x01 \x03(\v2&.holdfast.notifications.v1.SuppressionR\fsuppressions\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xa8\x02\n" +
+	"\x19ImportSuppressionsRequest\x12J\n" +
+	"\fsuppressions\x18\x01 \x03(\v2&.holdfast.notifications.v1.SuppressionR\fsuppressions\x12\x1a\n" +
+	"\x05scope\x18\x02 \x01(\tB\x04\x88\xc3$\x04R\x05scope\x12d\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v2D.holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x84\x01\n" +
+	"\x1aImportSuppressionsResponse\x12\x1a\n" +
+	"\bimported\x18\x01 \x01(\rR\bimported\x12J\n" +
+	"\brejected\x18\x02 \x03(\v2..holdfast.notifications.v1.RejectedSuppressionR\brejected\"[\n" +
+	"\x13RejectedSuppression\x12\x14\n" +
+	"\x05index\x18\x01 \x01(\rR\x05index\x12\x16\n" +
+	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06detail\x18\x03 \x01(\tR\x06detail\"\x93\x01\n" +
+	"\x16LiftSuppressionRequest\x12\x1e\n" +
+	"\aaddress\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\aaddress\x12\x1d\n" +
+	"\auser_id\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x06userId\x12\x1e\n" +
+	"\achannel\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\achannel\x12\x1a\n" +
+	"\x05scope\x18\x04 \x01(\tB\x04\x88\xc3$\x03R\x05scope\"\xbb\x01\n" +
+	"\fBounceReport\x12\x18\n" +
+	"\x04type\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x02 \x01(\tR\tmessageId\x12\x1e\n" +
+	"\aaddress\x18\x03 \x01(\tB\x04\x88\xc3$\x04R\aaddress\x12\x1e\n" +
+	"\achannel\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\achannel\x12\x1a\n" +
+	"\x05scope\x18\x05 \x01(\tB\x04\x88\xc3$\x03R\x05scope\x12\x16\n" +
+	"\x06detail\x18\x06 \x01(\tR\x06detail\"\xca\x02\n" +
 	"\bProvider\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x04name\x12\x18\n" +
 	"\x04kind\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04kind\x12\x16\n" +
@@ -3701,7 +4327,7 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x1a\n" +
-	"\bsequence\x18\x04 \x01(\x04R\bsequence2\x80\x1e\n" +
+	"\bsequence\x18\x04 \x01(\x04R\bsequence2\x8d#\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
@@ -3727,7 +4353,11 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
 	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
 	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x98\x01\n" +
-	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\x89\x01\n" +
+	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\xad\x01\n" +
+	"\x10ListSuppressions\x122.holdfast.notifications.v1.ListSuppressionsRequest\x1a3.holdfast.notifications.v1.ListSuppressionsResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02#\x12!/api/v1/notification-suppressions\x90\x02\x01\x12\xaf\x01\n" +
+	"\x12ImportSuppressions\x124.holdfast.notifications.v1.ImportSuppressionsRequest\x1a5.holdfast.notifications.v1.ImportSuppressionsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/notification-suppressions\x12\x9c\x01\n" +
+	"\x0fLiftSuppression\x121.holdfast.notifications.v1.LiftSuppressionRequest\x1a#.holdfast.notifications.v1.Accepted\"1\x82\xd3\xe4\x93\x02+:\x01*\"&/api/v1/notification-suppressions/lift\x12\x89\x01\n" +
+	"\fReportBounce\x12'.holdfast.notifications.v1.BounceReport\x1a&.holdfast.notifications.v1.Suppression\"(\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/notifications/bounces\x12\x89\x01\n" +
 	"\vPutProvider\x12#.holdfast.notifications.v1.Provider\x1a#.holdfast.notifications.v1.Provider\"0\x82\xd3\xe4\x93\x02*:\x01*\x1a%/api/v1/notification-providers/{name}\x12\xa1\x01\n" +
 	"\rListProviders\x12/.holdfast.notifications.v1.ListProvidersRequest\x1a0.holdfast.notifications.v1.ListProvidersResponse\"-\x98\xc3$\x01\x82\xd3\xe4\x93\x02 \x12\x1e/api/v1/notification-providers\x90\x02\x01\x12\x90\x01\n" +
 	"\x0eDeleteProvider\x12*.holdfast.notifications.v1.ProviderRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/notification-providers/{name}BCZAgithub.com/holdfastdb/holdfast/api/pb/notifications;notificationsb\x06proto3"
@@ -3744,7 +4374,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 56)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -3789,134 +4419,156 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*MarkReadResponse)(nil),           // 40: holdfast.notifications.v1.MarkReadResponse
 	(*InboxTicketRequest)(nil),         // 41: holdfast.notifications.v1.InboxTicketRequest
 	(*InboxTicket)(nil),                // 42: holdfast.notifications.v1.InboxTicket
-	(*Provider)(nil),                   // 43: holdfast.notifications.v1.Provider
-	(*ListProvidersRequest)(nil),       // 44: holdfast.notifications.v1.ListProvidersRequest
-	(*ListProvidersResponse)(nil),      // 45: holdfast.notifications.v1.ListProvidersResponse
-	(*ProviderRequest)(nil),            // 46: holdfast.notifications.v1.ProviderRequest
-	(*StoredProvider)(nil),             // 47: holdfast.notifications.v1.StoredProvider
-	nil,                                // 48: holdfast.notifications.v1.SendRequest.UnreadableEntry
-	nil,                                // 49: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 50: holdfast.notifications.v1.UserSegment.UnreadableEntry
-	nil,                                // 51: holdfast.notifications.v1.PreviewDelivery.DataEntry
-	nil,                                // 52: holdfast.notifications.v1.PreviewDelivery.HeadersEntry
-	nil,                                // 53: holdfast.notifications.v1.Recipient.AttributesEntry
-	nil,                                // 54: holdfast.notifications.v1.InboxItem.DataEntry
-	nil,                                // 55: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	(*structpb.Struct)(nil),            // 56: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 57: google.protobuf.Timestamp
-	(*Template)(nil),                   // 58: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 59: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 60: holdfast.notifications.v1.PreferenceSettings
-	(*webhooks.DeliveryStatus)(nil),    // 61: holdfast.webhooks.v1.DeliveryStatus
-	(*structpb.ListValue)(nil),         // 62: google.protobuf.ListValue
+	(*Suppression)(nil),                // 43: holdfast.notifications.v1.Suppression
+	(*ListSuppressionsRequest)(nil),    // 44: holdfast.notifications.v1.ListSuppressionsRequest
+	(*ListSuppressionsResponse)(nil),   // 45: holdfast.notifications.v1.ListSuppressionsResponse
+	(*ImportSuppressionsRequest)(nil),  // 46: holdfast.notifications.v1.ImportSuppressionsRequest
+	(*ImportSuppressionsResponse)(nil), // 47: holdfast.notifications.v1.ImportSuppressionsResponse
+	(*RejectedSuppression)(nil),        // 48: holdfast.notifications.v1.RejectedSuppression
+	(*LiftSuppressionRequest)(nil),     // 49: holdfast.notifications.v1.LiftSuppressionRequest
+	(*BounceReport)(nil),               // 50: holdfast.notifications.v1.BounceReport
+	(*Provider)(nil),                   // 51: holdfast.notifications.v1.Provider
+	(*ListProvidersRequest)(nil),       // 52: holdfast.notifications.v1.ListProvidersRequest
+	(*ListProvidersResponse)(nil),      // 53: holdfast.notifications.v1.ListProvidersResponse
+	(*ProviderRequest)(nil),            // 54: holdfast.notifications.v1.ProviderRequest
+	(*StoredProvider)(nil),             // 55: holdfast.notifications.v1.StoredProvider
+	nil,                                // 56: holdfast.notifications.v1.SendRequest.UnreadableEntry
+	nil,                                // 57: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 58: holdfast.notifications.v1.UserSegment.UnreadableEntry
+	nil,                                // 59: holdfast.notifications.v1.PreviewDelivery.DataEntry
+	nil,                                // 60: holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	nil,                                // 61: holdfast.notifications.v1.Recipient.AttributesEntry
+	nil,                                // 62: holdfast.notifications.v1.InboxItem.DataEntry
+	nil,                                // 63: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	nil,                                // 64: holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
+	(*structpb.Struct)(nil),            // 65: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 66: google.protobuf.Timestamp
+	(*Template)(nil),                   // 67: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 68: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 69: holdfast.notifications.v1.PreferenceSettings
+	(*webhooks.DeliveryStatus)(nil),    // 70: holdfast.webhooks.v1.DeliveryStatus
+	(*structpb.ListValue)(nil),         // 71: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	56, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	57, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	48, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
-	57, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	65, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	66, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	56, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
+	66, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 4: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 5: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	56, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	57, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	49, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
-	50, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
+	65, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	66, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	57, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	58, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
 	3,  // 10: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	56, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	57, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	65, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	66, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 13: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	57, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
-	51, // 15: holdfast.notifications.v1.PreviewDelivery.data:type_name -> holdfast.notifications.v1.PreviewDelivery.DataEntry
-	52, // 16: holdfast.notifications.v1.PreviewDelivery.headers:type_name -> holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	66, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	59, // 15: holdfast.notifications.v1.PreviewDelivery.data:type_name -> holdfast.notifications.v1.PreviewDelivery.DataEntry
+	60, // 16: holdfast.notifications.v1.PreviewDelivery.headers:type_name -> holdfast.notifications.v1.PreviewDelivery.HeadersEntry
 	12, // 17: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	57, // 18: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	57, // 19: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
-	56, // 20: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
+	66, // 18: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	66, // 19: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	65, // 20: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
 	11, // 21: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	58, // 22: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	67, // 22: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
 	21, // 23: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
 	22, // 24: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
 	12, // 25: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	53, // 26: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	61, // 26: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
 	25, // 27: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
 	26, // 28: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
 	27, // 29: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	59, // 30: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	68, // 30: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
 	31, // 31: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
 	32, // 32: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	60, // 33: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	69, // 33: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
 	35, // 34: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
 	36, // 35: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	57, // 36: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	56, // 37: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
-	57, // 38: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	57, // 39: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	66, // 36: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	65, // 37: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
+	66, // 38: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	66, // 39: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
 	38, // 40: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	57, // 41: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	54, // 42: holdfast.notifications.v1.InboxItem.data:type_name -> holdfast.notifications.v1.InboxItem.DataEntry
-	55, // 43: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	57, // 44: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	61, // 45: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
-	43, // 46: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	43, // 47: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	62, // 48: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 49: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 50: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 51: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 52: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 53: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 54: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 55: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	58, // 56: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 57: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 58: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 59: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 60: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 61: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 62: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 63: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 64: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 65: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 66: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 67: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 68: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 69: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 70: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	41, // 71: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
-	43, // 72: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	44, // 73: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	46, // 74: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 75: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 76: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 77: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 78: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 79: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 80: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 81: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	58, // 82: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	58, // 83: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 84: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 85: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 86: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 87: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 88: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 89: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 90: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 91: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 92: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 93: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 94: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 95: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 96: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	42, // 97: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	43, // 98: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	45, // 99: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 100: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	75, // [75:101] is the sub-list for method output_type
-	49, // [49:75] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	66, // 41: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	62, // 42: holdfast.notifications.v1.InboxItem.data:type_name -> holdfast.notifications.v1.InboxItem.DataEntry
+	63, // 43: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	66, // 44: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	66, // 45: holdfast.notifications.v1.Suppression.created_at:type_name -> google.protobuf.Timestamp
+	43, // 46: holdfast.notifications.v1.ListSuppressionsResponse.suppressions:type_name -> holdfast.notifications.v1.Suppression
+	43, // 47: holdfast.notifications.v1.ImportSuppressionsRequest.suppressions:type_name -> holdfast.notifications.v1.Suppression
+	64, // 48: holdfast.notifications.v1.ImportSuppressionsRequest.unreadable:type_name -> holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
+	48, // 49: holdfast.notifications.v1.ImportSuppressionsResponse.rejected:type_name -> holdfast.notifications.v1.RejectedSuppression
+	70, // 50: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	51, // 51: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	51, // 52: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	71, // 53: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 54: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 55: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 56: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 57: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 58: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 59: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 60: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	67, // 61: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	16, // 62: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	16, // 63: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	17, // 64: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	19, // 65: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	23, // 66: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	24, // 67: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	25, // 68: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	28, // 69: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	29, // 70: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	24, // 71: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 72: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	24, // 73: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	33, // 74: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	39, // 75: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	41, // 76: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	44, // 77: holdfast.notifications.v1.Notifications.ListSuppressions:input_type -> holdfast.notifications.v1.ListSuppressionsRequest
+	46, // 78: holdfast.notifications.v1.Notifications.ImportSuppressions:input_type -> holdfast.notifications.v1.ImportSuppressionsRequest
+	49, // 79: holdfast.notifications.v1.Notifications.LiftSuppression:input_type -> holdfast.notifications.v1.LiftSuppressionRequest
+	50, // 80: holdfast.notifications.v1.Notifications.ReportBounce:input_type -> holdfast.notifications.v1.BounceReport
+	51, // 81: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	52, // 82: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	54, // 83: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 84: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 85: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 86: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 87: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 88: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 89: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	0,  // 90: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	67, // 91: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	67, // 92: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 93: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	18, // 94: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	20, // 95: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	23, // 96: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	23, // 97: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 98: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 99: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	30, // 100: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	30, // 101: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	34, // 102: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 103: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	37, // 104: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	40, // 105: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	42, // 106: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	45, // 107: holdfast.notifications.v1.Notifications.ListSuppressions:output_type -> holdfast.notifications.v1.ListSuppressionsResponse
+	47, // 108: holdfast.notifications.v1.Notifications.ImportSuppressions:output_type -> holdfast.notifications.v1.ImportSuppressionsResponse
+	0,  // 109: holdfast.notifications.v1.Notifications.LiftSuppression:output_type -> holdfast.notifications.v1.Accepted
+	43, // 110: holdfast.notifications.v1.Notifications.ReportBounce:output_type -> holdfast.notifications.v1.Suppression
+	51, // 111: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	53, // 112: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 113: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	84, // [84:114] is the sub-list for method output_type
+	54, // [54:84] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }
@@ -3936,7 +4588,7 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   56,
+			NumMessages:   65,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -30,6 +30,7 @@ func Section() page.Section {
 			{Path: "notifications", Title: "Templates", Template: "notification-templates", Tab: true, Load: listTemplates},
 			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.EverySecond, Load: listJobs},
 			{Path: "notification-log", Title: "A user's log", Template: "notification-log", Tab: true, Load: showLog},
+			{Path: "notification-suppressions", Title: "Suppressions", Template: "notification-suppressions", Tab: true, Load: listSuppressions},
 			graph.TrafficView("notification-traffic", "notification-traffic",
 				graph.Chart{Title: "Messages sent per second", Query: &graph.Query{Metric: attemptsMetric, Where: []string{"outcome=sent"}, By: "channel"}},
 				graph.Chart{Title: "Attempts per second", Query: &graph.Query{Metric: attemptsMetric, By: "outcome"}},
@@ -40,6 +41,8 @@ func Section() page.Section {
 		},
 		Actions: []page.Action{
 			{Path: "notification-cancel", Plan: planCancel, Do: cancel},
+			{Path: "notification-suppress", Do: suppress},
+			{Path: "notification-lift", Plan: planLift, Do: lift},
 			{Path: "notification-erase", Plan: planErase, Do: erase},
 		},
 	}

@@ -42,9 +42,9 @@ const (
 	OpLift               = 34 // Lift → Lifted
 	OpLiftInProfile      = 35 // LiftInProfile → Lifted
 
-	OpSuppressions     = 84 // a message.ListQuery of Suppression
-	OpFindSuppressions = 85 // FindSuppressions → FoundSuppressions
-	OpFindRecipient    = 86 // FindRecipient → UserRef
+	OpSuppressions     = 85 // a message.ListQuery of Suppression
+	OpFindSuppressions = 86 // FindSuppressions → FoundSuppressions
+	OpFindRecipient    = 87 // FindRecipient → UserRef
 
 	OpTemplate  = 64 // TemplateRef → Template
 	OpVersion   = 65 // TemplateRef → TemplateRef

@@ -122,14 +122,14 @@ func TestVariablesAreEscapedOnlyInHTMLAndCannotAddHeaders(t *testing.T) {
 }
 
 func TestSMTPRepliesAreClassified(t *testing.T) {
-	const kept = "ann@example.com"
+	const kept = "[]"
 	for name, c := range map[string]struct {
-		onMail, onRcpt   error
-		state, address   string
-		secondRelayMails int
+		onMail, onRcpt    error
+		state, suppressed string
+		secondRelayMails  int
 	}{
-		"no such user":    {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "", 0},
-		"null MX":         {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "", 0},
+		"no such user":    {nil, smtpError(550, smtp.EnhancedCode{5, 1, 1}, "unknown"), "email failed gone", "[email]", 0},
+		"null MX":         {nil, smtpError(556, smtp.EnhancedCode{5, 1, 10}, "no mail"), "email failed gone", "[email]", 0},
 		"mailbox full":    {nil, smtpError(552, smtp.EnhancedCode{5, 2, 2}, "full"), "email sent", kept, 1},
 		"greylisted":      {nil, smtpError(450, smtp.EnhancedCode{4, 2, 0}, "later"), "email sent", kept, 1},
 		"unknown sender":  {nil, smtpError(550, smtp.EnhancedCode{5, 1, 7}, "Sender address rejected"), "email sent", kept, 1},
@@ -145,7 +145,7 @@ func TestSMTPRepliesAreClassified(t *testing.T) {
 				n.settleRejection()
 				n.wantStates("ann", c.state)
 				n.want("mails by the second relay", len(second.mails.all()), c.secondRelayMails)
-				n.want("the address", n.call("GET", "/users/ann/profile", "")["email"], c.address)
+				n.want("the suppressed channels", n.call("GET", "/users/ann/profile", "")["suppressed"], c.suppressed)
 			})
 		})
 	}

@@ -8,6 +8,7 @@ import (
 	"encoding/base64"
 	"fmt"
 	"net/url"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -19,13 +20,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 )
 
-// devices returns the number of a user's active devices.
+// devices returns the number of a user's devices that are not suppressed.
 func (n *node) devices(user string) string {
 	n.t.Helper()
-	return at(n.call("GET", "/users/"+user+"/profile", ""), "devices.count")
+	devices := n.call("GET", "/users/"+user+"/profile", "")["devices"].([]any)
+	return fmt.Sprint(len(slices.DeleteFunc(devices, func(d any) bool { return at(d, "suppressed") == "true" })))
 }
 
-func TestAPNsGoneRemovesTokenOnlyIfRegisteredBeforeTimestamp(t *testing.T) {
+func TestAPNsGoneSuppressesTokenOnlyIfRegisteredBeforeTimestamp(t *testing.T) {
 	for registered, wantDevices := range map[time.Duration]int{time.Second: 1, -time.Second: 0} {
 		withNode(t, func(n *node) {
 			apple := n.apns()
@@ -253,6 +255,6 @@ func TestRouteFirstFallsBackAfterBounce(t *testing.T) {
 		n.callback(twilio.requests.take(), twilioToken, url.Values{"MessageStatus": {"undelivered"}, "ErrorCode": {"21614"}})
 		n.settle()
 		n.wantStates("ann", "email skipped no_address", "sms failed bounced", "in_app delivered")
-		n.want("the inbox and the number", []any{n.inbox("ann"), n.call("GET", "/users/ann/profile", "")["phone"]}, "[[1234] ]")
+		n.want("the inbox and the suppressed channels", []any{n.inbox("ann"), n.call("GET", "/users/ann/profile", "")["suppressed"]}, "[[1234] [sms]]")
 	})
 }

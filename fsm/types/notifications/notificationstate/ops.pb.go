@@ -89,7 +89,7 @@ func (x Receipt_Type) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use Receipt_Type.Descriptor instead.
 func (Receipt_Type) EnumDescriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37, 0}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{45, 0}
 }
 
 type PutTemplate struct {
@@ -630,6 +630,423 @@ func (x *Claim) GetExpected() uint64 {
 	return 0
 }
 
+type Suppressions struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Entries       []*Suppression         `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Suppressions) Reset() {
+	*x = Suppressions{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Suppressions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Suppressions) ProtoMessage() {}
+
+func (x *Suppressions) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Suppressions.ProtoReflect.Descriptor instead.
+func (*Suppressions) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Suppressions) GetEntries() []*Suppression {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+// FindSuppressions asks for the entries of several addresses.
+type FindSuppressions struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Lookups       []*SuppressionLookup   `protobuf:"bytes,1,rep,name=lookups,proto3" json:"lookups,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindSuppressions) Reset() {
+	*x = FindSuppressions{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindSuppressions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindSuppressions) ProtoMessage() {}
+
+func (x *FindSuppressions) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindSuppressions.ProtoReflect.Descriptor instead.
+func (*FindSuppressions) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *FindSuppressions) GetLookups() []*SuppressionLookup {
+	if x != nil {
+		return x.Lookups
+	}
+	return nil
+}
+
+// SuppressionLookup selects the entries of an address, on all channels.
+type SuppressionLookup struct {
+	state   protoimpl.MessageState `protogen:"open.v1"`
+	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	// If set, only the entries that apply to this user.
+	Recipient string `protobuf:"bytes,2,opt,name=recipient,proto3" json:"recipient,omitempty"`
+	// Patterns that must cover an entry's scope. None means all scopes.
+	Owners        []string `protobuf:"bytes,3,rep,name=owners,proto3" json:"owners,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SuppressionLookup) Reset() {
+	*x = SuppressionLookup{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SuppressionLookup) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SuppressionLookup) ProtoMessage() {}
+
+func (x *SuppressionLookup) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SuppressionLookup.ProtoReflect.Descriptor instead.
+func (*SuppressionLookup) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SuppressionLookup) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *SuppressionLookup) GetRecipient() string {
+	if x != nil {
+		return x.Recipient
+	}
+	return ""
+}
+
+func (x *SuppressionLookup) GetOwners() []string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+type FoundSuppressions struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each lookup.
+	Results       []*Suppressions `protobuf:"bytes,1,rep,name=results,proto3" json:"results,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundSuppressions) Reset() {
+	*x = FoundSuppressions{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundSuppressions) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundSuppressions) ProtoMessage() {}
+
+func (x *FoundSuppressions) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundSuppressions.ProtoReflect.Descriptor instead.
+func (*FoundSuppressions) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *FoundSuppressions) GetResults() []*Suppressions {
+	if x != nil {
+		return x.Results
+	}
+	return nil
+}
+
+// Lift deletes the entries that a lookup selects.
+type Lift struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	Lookup *SuppressionLookup     `protobuf:"bytes,1,opt,name=lookup,proto3" json:"lookup,omitempty"`
+	// If set, these must equal the entry's field.
+	Channel       string `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	Scope         string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
+	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Lift) Reset() {
+	*x = Lift{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[14]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Lift) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Lift) ProtoMessage() {}
+
+func (x *Lift) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[14]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Lift.ProtoReflect.Descriptor instead.
+func (*Lift) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{14}
+}
+
+func (x *Lift) GetLookup() *SuppressionLookup {
+	if x != nil {
+		return x.Lookup
+	}
+	return nil
+}
+
+func (x *Lift) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *Lift) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *Lift) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+type Lifted struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Count         uint32                 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Lifted) Reset() {
+	*x = Lifted{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Lifted) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Lifted) ProtoMessage() {}
+
+func (x *Lifted) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Lifted.ProtoReflect.Descriptor instead.
+func (*Lifted) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *Lifted) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
+// LiftInProfile removes a channel from User.suppressed, or all channels if it is empty.
+type LiftInProfile struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	Channel       string                 `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LiftInProfile) Reset() {
+	*x = LiftInProfile{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LiftInProfile) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LiftInProfile) ProtoMessage() {}
+
+func (x *LiftInProfile) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LiftInProfile.ProtoReflect.Descriptor instead.
+func (*LiftInProfile) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *LiftInProfile) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *LiftInProfile) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+// FindRecipient asks which user in a hash slot has an id with the given hash. The result has no user if there is none.
+type FindRecipient struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Slot          uint32                 `protobuf:"varint,1,opt,name=slot,proto3" json:"slot,omitempty"`
+	Hash          uint64                 `protobuf:"fixed64,2,opt,name=hash,proto3" json:"hash,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRecipient) Reset() {
+	*x = FindRecipient{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRecipient) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRecipient) ProtoMessage() {}
+
+func (x *FindRecipient) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRecipient.ProtoReflect.Descriptor instead.
+func (*FindRecipient) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *FindRecipient) GetSlot() uint32 {
+	if x != nil {
+		return x.Slot
+	}
+	return 0
+}
+
+func (x *FindRecipient) GetHash() uint64 {
+	if x != nil {
+		return x.Hash
+	}
+	return 0
+}
+
 // CreateJob stores a job, unless it exists. The result is the stored job without its plan and audience.
 type CreateJob struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -640,7 +1057,7 @@ type CreateJob struct {
 
 func (x *CreateJob) Reset() {
 	*x = CreateJob{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -652,7 +1069,7 @@ func (x *CreateJob) String() string {
 func (*CreateJob) ProtoMessage() {}
 
 func (x *CreateJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -665,7 +1082,7 @@ func (x *CreateJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateJob.ProtoReflect.Descriptor instead.
 func (*CreateJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CreateJob) GetJob() *Job {
@@ -688,7 +1105,7 @@ type StorePages struct {
 
 func (x *StorePages) Reset() {
 	*x = StorePages{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +1117,7 @@ func (x *StorePages) String() string {
 func (*StorePages) ProtoMessage() {}
 
 func (x *StorePages) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +1130,7 @@ func (x *StorePages) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StorePages.ProtoReflect.Descriptor instead.
 func (*StorePages) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *StorePages) GetJob() []byte {
@@ -753,7 +1170,7 @@ type JobRef struct {
 
 func (x *JobRef) Reset() {
 	*x = JobRef{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -765,7 +1182,7 @@ func (x *JobRef) String() string {
 func (*JobRef) ProtoMessage() {}
 
 func (x *JobRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -778,7 +1195,7 @@ func (x *JobRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobRef.ProtoReflect.Descriptor instead.
 func (*JobRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *JobRef) GetJob() []byte {
@@ -799,7 +1216,7 @@ type JobState struct {
 
 func (x *JobState) Reset() {
 	*x = JobState{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -811,7 +1228,7 @@ func (x *JobState) String() string {
 func (*JobState) ProtoMessage() {}
 
 func (x *JobState) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -824,7 +1241,7 @@ func (x *JobState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use JobState.ProtoReflect.Descriptor instead.
 func (*JobState) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *JobState) GetJob() *Job {
@@ -856,7 +1273,7 @@ type FanOut struct {
 
 func (x *FanOut) Reset() {
 	*x = FanOut{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -868,7 +1285,7 @@ func (x *FanOut) String() string {
 func (*FanOut) ProtoMessage() {}
 
 func (x *FanOut) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -881,7 +1298,7 @@ func (x *FanOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FanOut.ProtoReflect.Descriptor instead.
 func (*FanOut) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FanOut) GetJob() []byte {
@@ -929,7 +1346,7 @@ type FannedOut struct {
 
 func (x *FannedOut) Reset() {
 	*x = FannedOut{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -941,7 +1358,7 @@ func (x *FannedOut) String() string {
 func (*FannedOut) ProtoMessage() {}
 
 func (x *FannedOut) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -954,7 +1371,7 @@ func (x *FannedOut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FannedOut.ProtoReflect.Descriptor instead.
 func (*FannedOut) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FannedOut) GetErasures() []uint64 {
@@ -976,7 +1393,7 @@ type Unlist struct {
 
 func (x *Unlist) Reset() {
 	*x = Unlist{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -988,7 +1405,7 @@ func (x *Unlist) String() string {
 func (*Unlist) ProtoMessage() {}
 
 func (x *Unlist) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1001,7 +1418,7 @@ func (x *Unlist) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Unlist.ProtoReflect.Descriptor instead.
 func (*Unlist) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Unlist) GetUser() string {
@@ -1034,7 +1451,7 @@ type Advance struct {
 
 func (x *Advance) Reset() {
 	*x = Advance{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1046,7 +1463,7 @@ func (x *Advance) String() string {
 func (*Advance) ProtoMessage() {}
 
 func (x *Advance) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1059,7 +1476,7 @@ func (x *Advance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Advance.ProtoReflect.Descriptor instead.
 func (*Advance) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Advance) GetJob() []byte {
@@ -1102,7 +1519,7 @@ type FindUsers struct {
 
 func (x *FindUsers) Reset() {
 	*x = FindUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1114,7 +1531,7 @@ func (x *FindUsers) String() string {
 func (*FindUsers) ProtoMessage() {}
 
 func (x *FindUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1127,7 +1544,7 @@ func (x *FindUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindUsers.ProtoReflect.Descriptor instead.
 func (*FindUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FindUsers) GetAudience() *Audience {
@@ -1162,7 +1579,7 @@ type FoundUsers struct {
 
 func (x *FoundUsers) Reset() {
 	*x = FoundUsers{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1174,7 +1591,7 @@ func (x *FoundUsers) String() string {
 func (*FoundUsers) ProtoMessage() {}
 
 func (x *FoundUsers) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1187,7 +1604,7 @@ func (x *FoundUsers) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundUsers.ProtoReflect.Descriptor instead.
 func (*FoundUsers) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FoundUsers) GetUsers() []string {
@@ -1217,7 +1634,7 @@ type FindWork struct {
 
 func (x *FindWork) Reset() {
 	*x = FindWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1229,7 +1646,7 @@ func (x *FindWork) String() string {
 func (*FindWork) ProtoMessage() {}
 
 func (x *FindWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1242,7 +1659,7 @@ func (x *FindWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWork.ProtoReflect.Descriptor instead.
 func (*FindWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FindWork) GetLane() string {
@@ -1285,7 +1702,7 @@ type FoundWork struct {
 
 func (x *FoundWork) Reset() {
 	*x = FoundWork{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1297,7 +1714,7 @@ func (x *FoundWork) String() string {
 func (*FoundWork) ProtoMessage() {}
 
 func (x *FoundWork) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1310,7 +1727,7 @@ func (x *FoundWork) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FoundWork.ProtoReflect.Descriptor instead.
 func (*FoundWork) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *FoundWork) GetWork() []*Work {
@@ -1353,7 +1770,7 @@ type Work struct {
 
 func (x *Work) Reset() {
 	*x = Work{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1365,7 +1782,7 @@ func (x *Work) String() string {
 func (*Work) ProtoMessage() {}
 
 func (x *Work) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1378,7 +1795,7 @@ func (x *Work) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Work.ProtoReflect.Descriptor instead.
 func (*Work) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *Work) GetPosition() []byte {
@@ -1446,7 +1863,7 @@ type Lanes struct {
 
 func (x *Lanes) Reset() {
 	*x = Lanes{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1458,7 +1875,7 @@ func (x *Lanes) String() string {
 func (*Lanes) ProtoMessage() {}
 
 func (x *Lanes) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1471,7 +1888,7 @@ func (x *Lanes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Lanes.ProtoReflect.Descriptor instead.
 func (*Lanes) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *Lanes) GetLanes() []string {
@@ -1497,7 +1914,7 @@ type ListJobs struct {
 
 func (x *ListJobs) Reset() {
 	*x = ListJobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1509,7 +1926,7 @@ func (x *ListJobs) String() string {
 func (*ListJobs) ProtoMessage() {}
 
 func (x *ListJobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1522,7 +1939,7 @@ func (x *ListJobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListJobs.ProtoReflect.Descriptor instead.
 func (*ListJobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListJobs) GetAfter() []byte {
@@ -1564,7 +1981,7 @@ type Jobs struct {
 
 func (x *Jobs) Reset() {
 	*x = Jobs{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1576,7 +1993,7 @@ func (x *Jobs) String() string {
 func (*Jobs) ProtoMessage() {}
 
 func (x *Jobs) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[25]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1589,7 +2006,7 @@ func (x *Jobs) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Jobs.ProtoReflect.Descriptor instead.
 func (*Jobs) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Jobs) GetJobs() []*Job {
@@ -1617,7 +2034,7 @@ type FindWaiting struct {
 
 func (x *FindWaiting) Reset() {
 	*x = FindWaiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1629,7 +2046,7 @@ func (x *FindWaiting) String() string {
 func (*FindWaiting) ProtoMessage() {}
 
 func (x *FindWaiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[26]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1642,7 +2059,7 @@ func (x *FindWaiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FindWaiting.ProtoReflect.Descriptor instead.
 func (*FindWaiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *FindWaiting) GetFrom() []byte {
@@ -1664,7 +2081,7 @@ type Waiting struct {
 
 func (x *Waiting) Reset() {
 	*x = Waiting{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1676,7 +2093,7 @@ func (x *Waiting) String() string {
 func (*Waiting) ProtoMessage() {}
 
 func (x *Waiting) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[27]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1689,7 +2106,7 @@ func (x *Waiting) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Waiting.ProtoReflect.Descriptor instead.
 func (*Waiting) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Waiting) GetJobs() []*WaitingJob {
@@ -1720,7 +2137,7 @@ type WaitingJob struct {
 
 func (x *WaitingJob) Reset() {
 	*x = WaitingJob{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1732,7 +2149,7 @@ func (x *WaitingJob) String() string {
 func (*WaitingJob) ProtoMessage() {}
 
 func (x *WaitingJob) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[28]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1745,7 +2162,7 @@ func (x *WaitingJob) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WaitingJob.ProtoReflect.Descriptor instead.
 func (*WaitingJob) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *WaitingJob) GetId() []byte {
@@ -1788,7 +2205,7 @@ type Target struct {
 
 func (x *Target) Reset() {
 	*x = Target{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1800,7 +2217,7 @@ func (x *Target) String() string {
 func (*Target) ProtoMessage() {}
 
 func (x *Target) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[29]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1813,7 +2230,7 @@ func (x *Target) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Target.ProtoReflect.Descriptor instead.
 func (*Target) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *Target) GetUser() string {
@@ -1858,7 +2275,7 @@ type Step struct {
 
 func (x *Step) Reset() {
 	*x = Step{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1870,7 +2287,7 @@ func (x *Step) String() string {
 func (*Step) ProtoMessage() {}
 
 func (x *Step) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[30]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1883,7 +2300,7 @@ func (x *Step) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Step.ProtoReflect.Descriptor instead.
 func (*Step) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *Step) GetTarget() *Target {
@@ -1999,7 +2416,7 @@ type Postpone struct {
 
 func (x *Postpone) Reset() {
 	*x = Postpone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2428,7 @@ func (x *Postpone) String() string {
 func (*Postpone) ProtoMessage() {}
 
 func (x *Postpone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[31]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2441,7 @@ func (x *Postpone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Postpone.ProtoReflect.Descriptor instead.
 func (*Postpone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *Postpone) GetUntil() int64 {
@@ -2052,13 +2469,14 @@ type Begin struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Attempt       uint64                 `protobuf:"fixed64,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Provider      string                 `protobuf:"bytes,2,opt,name=provider,proto3" json:"provider,omitempty"`
+	MessageId     string                 `protobuf:"bytes,3,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Begin) Reset() {
 	*x = Begin{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2488,7 @@ func (x *Begin) String() string {
 func (*Begin) ProtoMessage() {}
 
 func (x *Begin) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[32]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2501,7 @@ func (x *Begin) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Begin.ProtoReflect.Descriptor instead.
 func (*Begin) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *Begin) GetAttempt() uint64 {
@@ -2100,6 +2518,13 @@ func (x *Begin) GetProvider() string {
 	return ""
 }
 
+func (x *Begin) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
 type End struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	State         State                  `protobuf:"varint,1,opt,name=state,proto3,enum=holdfast.notificationstate.v1.State" json:"state,omitempty"`
@@ -2111,7 +2536,7 @@ type End struct {
 
 func (x *End) Reset() {
 	*x = End{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2123,7 +2548,7 @@ func (x *End) String() string {
 func (*End) ProtoMessage() {}
 
 func (x *End) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[33]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2136,7 +2561,7 @@ func (x *End) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use End.ProtoReflect.Descriptor instead.
 func (*End) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *End) GetState() State {
@@ -2172,7 +2597,7 @@ type Stepped struct {
 
 func (x *Stepped) Reset() {
 	*x = Stepped{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2184,7 +2609,7 @@ func (x *Stepped) String() string {
 func (*Stepped) ProtoMessage() {}
 
 func (x *Stepped) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[34]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2197,7 +2622,7 @@ func (x *Stepped) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Stepped.ProtoReflect.Descriptor instead.
 func (*Stepped) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *Stepped) GetDone() bool {
@@ -2233,7 +2658,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2245,7 +2670,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[35]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2258,7 +2683,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Report) GetTarget() *Target {
@@ -2317,7 +2742,7 @@ func (x *Report) GetGone() *Gone {
 	return nil
 }
 
-// Gone reports an address that no longer exists.
+// Gone reports an address that no longer exists. Only nodes below feature level 18 send it.
 type Gone struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Address string                 `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
@@ -2329,7 +2754,7 @@ type Gone struct {
 
 func (x *Gone) Reset() {
 	*x = Gone{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2341,7 +2766,7 @@ func (x *Gone) String() string {
 func (*Gone) ProtoMessage() {}
 
 func (x *Gone) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[36]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2354,7 +2779,7 @@ func (x *Gone) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Gone.ProtoReflect.Descriptor instead.
 func (*Gone) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *Gone) GetAddress() string {
@@ -2383,14 +2808,16 @@ type Receipt struct {
 	// If nonzero, the receipt applies only to this attempt.
 	Attempt uint64 `protobuf:"fixed64,6,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	// The receipt comes from a browser's ticket, so it must not stop a mandatory delivery. From feature level 18 on.
-	FromTicket    bool `protobuf:"varint,7,opt,name=from_ticket,json=fromTicket,proto3" json:"from_ticket,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	FromTicket bool `protobuf:"varint,7,opt,name=from_ticket,json=fromTicket,proto3" json:"from_ticket,omitempty"`
+	// If true, the command leaves the profile unchanged, and returns an entry for the caller to add to the suppression list.
+	UseSuppressionList bool `protobuf:"varint,8,opt,name=use_suppression_list,json=useSuppressionList,proto3" json:"use_suppression_list,omitempty"`
+	unknownFields      protoimpl.UnknownFields
+	sizeCache          protoimpl.SizeCache
 }
 
 func (x *Receipt) Reset() {
 	*x = Receipt{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2402,7 +2829,7 @@ func (x *Receipt) String() string {
 func (*Receipt) ProtoMessage() {}
 
 func (x *Receipt) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[37]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2415,7 +2842,7 @@ func (x *Receipt) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Receipt.ProtoReflect.Descriptor instead.
 func (*Receipt) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *Receipt) GetUser() string {
@@ -2467,6 +2894,13 @@ func (x *Receipt) GetFromTicket() bool {
 	return false
 }
 
+func (x *Receipt) GetUseSuppressionList() bool {
+	if x != nil {
+		return x.UseSuppressionList
+	}
+	return false
+}
+
 type ReadLog struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	User  string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
@@ -2480,7 +2914,7 @@ type ReadLog struct {
 
 func (x *ReadLog) Reset() {
 	*x = ReadLog{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2492,7 +2926,7 @@ func (x *ReadLog) String() string {
 func (*ReadLog) ProtoMessage() {}
 
 func (x *ReadLog) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[38]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2505,7 +2939,7 @@ func (x *ReadLog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadLog.ProtoReflect.Descriptor instead.
 func (*ReadLog) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *ReadLog) GetUser() string {
@@ -2547,7 +2981,7 @@ type Log struct {
 
 func (x *Log) Reset() {
 	*x = Log{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2559,7 +2993,7 @@ func (x *Log) String() string {
 func (*Log) ProtoMessage() {}
 
 func (x *Log) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[39]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2572,7 +3006,7 @@ func (x *Log) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Log.ProtoReflect.Descriptor instead.
 func (*Log) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *Log) GetNotifications() []*Notification {
@@ -2603,7 +3037,7 @@ type ReadInbox struct {
 
 func (x *ReadInbox) Reset() {
 	*x = ReadInbox{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2615,7 +3049,7 @@ func (x *ReadInbox) String() string {
 func (*ReadInbox) ProtoMessage() {}
 
 func (x *ReadInbox) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[40]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2628,7 +3062,7 @@ func (x *ReadInbox) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadInbox.ProtoReflect.Descriptor instead.
 func (*ReadInbox) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{48}
 }
 
 func (x *ReadInbox) GetUser() string {
@@ -2670,7 +3104,7 @@ type InboxPage struct {
 
 func (x *InboxPage) Reset() {
 	*x = InboxPage{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2682,7 +3116,7 @@ func (x *InboxPage) String() string {
 func (*InboxPage) ProtoMessage() {}
 
 func (x *InboxPage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[41]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2695,7 +3129,7 @@ func (x *InboxPage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxPage.ProtoReflect.Descriptor instead.
 func (*InboxPage) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *InboxPage) GetItems() []*InboxEntry {
@@ -2731,7 +3165,7 @@ type MarkRead struct {
 
 func (x *MarkRead) Reset() {
 	*x = MarkRead{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2743,7 +3177,7 @@ func (x *MarkRead) String() string {
 func (*MarkRead) ProtoMessage() {}
 
 func (x *MarkRead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[42]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2756,7 +3190,7 @@ func (x *MarkRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkRead.ProtoReflect.Descriptor instead.
 func (*MarkRead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *MarkRead) GetUser() string {
@@ -2790,7 +3224,7 @@ type ReadDays struct {
 
 func (x *ReadDays) Reset() {
 	*x = ReadDays{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2802,7 +3236,7 @@ func (x *ReadDays) String() string {
 func (*ReadDays) ProtoMessage() {}
 
 func (x *ReadDays) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[43]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2815,7 +3249,7 @@ func (x *ReadDays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDays.ProtoReflect.Descriptor instead.
 func (*ReadDays) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *ReadDays) GetTemplate() string {
@@ -2843,7 +3277,7 @@ type Days struct {
 
 func (x *Days) Reset() {
 	*x = Days{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2855,7 +3289,7 @@ func (x *Days) String() string {
 func (*Days) ProtoMessage() {}
 
 func (x *Days) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[44]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2868,7 +3302,7 @@ func (x *Days) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Days.ProtoReflect.Descriptor instead.
 func (*Days) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *Days) GetDays() []*Totals {
@@ -2921,7 +3355,30 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x05Claim\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12:\n" +
 	"\x05owner\x18\x02 \x01(\v2$.holdfast.notificationstate.v1.OwnerR\x05owner\x12\x1a\n" +
-	"\bexpected\x18\x03 \x01(\x04R\bexpected\"A\n" +
+	"\bexpected\x18\x03 \x01(\x04R\bexpected\"T\n" +
+	"\fSuppressions\x12D\n" +
+	"\aentries\x18\x01 \x03(\v2*.holdfast.notificationstate.v1.SuppressionR\aentries\"^\n" +
+	"\x10FindSuppressions\x12J\n" +
+	"\alookups\x18\x01 \x03(\v20.holdfast.notificationstate.v1.SuppressionLookupR\alookups\"c\n" +
+	"\x11SuppressionLookup\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x1c\n" +
+	"\trecipient\x18\x02 \x01(\tR\trecipient\x12\x16\n" +
+	"\x06owners\x18\x03 \x03(\tR\x06owners\"Z\n" +
+	"\x11FoundSuppressions\x12E\n" +
+	"\aresults\x18\x01 \x03(\v2+.holdfast.notificationstate.v1.SuppressionsR\aresults\"\x98\x01\n" +
+	"\x04Lift\x12H\n" +
+	"\x06lookup\x18\x01 \x01(\v20.holdfast.notificationstate.v1.SuppressionLookupR\x06lookup\x12\x18\n" +
+	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\x1e\n" +
+	"\x06Lifted\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\"=\n" +
+	"\rLiftInProfile\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x18\n" +
+	"\achannel\x18\x02 \x01(\tR\achannel\"7\n" +
+	"\rFindRecipient\x12\x12\n" +
+	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x12\n" +
+	"\x04hash\x18\x02 \x01(\x06R\x04hash\"A\n" +
 	"\tCreateJob\x124\n" +
 	"\x03job\x18\x01 \x01(\v2\".holdfast.notificationstate.v1.JobR\x03job\"\x91\x01\n" +
 	"\n" +
@@ -3016,10 +3473,12 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\bPostpone\x12\x14\n" +
 	"\x05until\x18\x01 \x01(\x03R\x05until\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
-	"\x06parked\x18\x03 \x01(\tR\x06parked\"=\n" +
+	"\x06parked\x18\x03 \x01(\tR\x06parked\"\\\n" +
 	"\x05Begin\x12\x18\n" +
 	"\aattempt\x18\x01 \x01(\x06R\aattempt\x12\x1a\n" +
-	"\bprovider\x18\x02 \x01(\tR\bprovider\"q\n" +
+	"\bprovider\x18\x02 \x01(\tR\bprovider\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x03 \x01(\tR\tmessageId\"q\n" +
 	"\x03End\x12:\n" +
 	"\x05state\x18\x01 \x01(\x0e2$.holdfast.notificationstate.v1.StateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x02 \x01(\tR\x06reason\x12\x16\n" +
@@ -3040,7 +3499,7 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x04gone\x18\b \x01(\v2#.holdfast.notificationstate.v1.GoneR\x04gone\"6\n" +
 	"\x04Gone\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x14\n" +
-	"\x05since\x18\x02 \x01(\x03R\x05since\"\xe2\x02\n" +
+	"\x05since\x18\x02 \x01(\x03R\x05since\"\x94\x03\n" +
 	"\aReceipt\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x18\n" +
@@ -3049,7 +3508,8 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\x06detail\x18\x05 \x01(\tR\x06detail\x12\x18\n" +
 	"\aattempt\x18\x06 \x01(\x06R\aattempt\x12\x1f\n" +
 	"\vfrom_ticket\x18\a \x01(\bR\n" +
-	"fromTicket\"\x84\x01\n" +
+	"fromTicket\x120\n" +
+	"\x14use_suppression_list\x18\b \x01(\bR\x12useSuppressionList\"\x84\x01\n" +
 	"\x04Type\x12\f\n" +
 	"\bACCEPTED\x10\x00\x12\r\n" +
 	"\tDELIVERED\x10\x01\x12\b\n" +
@@ -3102,7 +3562,7 @@ func file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
+var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
 var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(Receipt_Type)(0),                // 0: holdfast.notificationstate.v1.Receipt.Type
 	(*PutTemplate)(nil),              // 1: holdfast.notificationstate.v1.PutTemplate
@@ -3115,102 +3575,115 @@ var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(*DeviceRef)(nil),                // 8: holdfast.notificationstate.v1.DeviceRef
 	(*Dropped)(nil),                  // 9: holdfast.notificationstate.v1.Dropped
 	(*Claim)(nil),                    // 10: holdfast.notificationstate.v1.Claim
-	(*CreateJob)(nil),                // 11: holdfast.notificationstate.v1.CreateJob
-	(*StorePages)(nil),               // 12: holdfast.notificationstate.v1.StorePages
-	(*JobRef)(nil),                   // 13: holdfast.notificationstate.v1.JobRef
-	(*JobState)(nil),                 // 14: holdfast.notificationstate.v1.JobState
-	(*FanOut)(nil),                   // 15: holdfast.notificationstate.v1.FanOut
-	(*FannedOut)(nil),                // 16: holdfast.notificationstate.v1.FannedOut
-	(*Unlist)(nil),                   // 17: holdfast.notificationstate.v1.Unlist
-	(*Advance)(nil),                  // 18: holdfast.notificationstate.v1.Advance
-	(*FindUsers)(nil),                // 19: holdfast.notificationstate.v1.FindUsers
-	(*FoundUsers)(nil),               // 20: holdfast.notificationstate.v1.FoundUsers
-	(*FindWork)(nil),                 // 21: holdfast.notificationstate.v1.FindWork
-	(*FoundWork)(nil),                // 22: holdfast.notificationstate.v1.FoundWork
-	(*Work)(nil),                     // 23: holdfast.notificationstate.v1.Work
-	(*Lanes)(nil),                    // 24: holdfast.notificationstate.v1.Lanes
-	(*ListJobs)(nil),                 // 25: holdfast.notificationstate.v1.ListJobs
-	(*Jobs)(nil),                     // 26: holdfast.notificationstate.v1.Jobs
-	(*FindWaiting)(nil),              // 27: holdfast.notificationstate.v1.FindWaiting
-	(*Waiting)(nil),                  // 28: holdfast.notificationstate.v1.Waiting
-	(*WaitingJob)(nil),               // 29: holdfast.notificationstate.v1.WaitingJob
-	(*Target)(nil),                   // 30: holdfast.notificationstate.v1.Target
-	(*Step)(nil),                     // 31: holdfast.notificationstate.v1.Step
-	(*Postpone)(nil),                 // 32: holdfast.notificationstate.v1.Postpone
-	(*Begin)(nil),                    // 33: holdfast.notificationstate.v1.Begin
-	(*End)(nil),                      // 34: holdfast.notificationstate.v1.End
-	(*Stepped)(nil),                  // 35: holdfast.notificationstate.v1.Stepped
-	(*Report)(nil),                   // 36: holdfast.notificationstate.v1.Report
-	(*Gone)(nil),                     // 37: holdfast.notificationstate.v1.Gone
-	(*Receipt)(nil),                  // 38: holdfast.notificationstate.v1.Receipt
-	(*ReadLog)(nil),                  // 39: holdfast.notificationstate.v1.ReadLog
-	(*Log)(nil),                      // 40: holdfast.notificationstate.v1.Log
-	(*ReadInbox)(nil),                // 41: holdfast.notificationstate.v1.ReadInbox
-	(*InboxPage)(nil),                // 42: holdfast.notificationstate.v1.InboxPage
-	(*MarkRead)(nil),                 // 43: holdfast.notificationstate.v1.MarkRead
-	(*ReadDays)(nil),                 // 44: holdfast.notificationstate.v1.ReadDays
-	(*Days)(nil),                     // 45: holdfast.notificationstate.v1.Days
-	(*notifications.Template)(nil),   // 46: holdfast.notifications.v1.Template
-	(*Contact)(nil),                  // 47: holdfast.notificationstate.v1.Contact
-	(*notifications.Preference)(nil), // 48: holdfast.notifications.v1.Preference
-	(*Device)(nil),                   // 49: holdfast.notificationstate.v1.Device
-	(*Owner)(nil),                    // 50: holdfast.notificationstate.v1.Owner
-	(*Job)(nil),                      // 51: holdfast.notificationstate.v1.Job
-	(*Page)(nil),                     // 52: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 53: holdfast.notificationstate.v1.Totals
-	(*Plan)(nil),                     // 54: holdfast.notificationstate.v1.Plan
-	(*Cursor)(nil),                   // 55: holdfast.notificationstate.v1.Cursor
-	(*Audience)(nil),                 // 56: holdfast.notificationstate.v1.Audience
-	(*Notification)(nil),             // 57: holdfast.notificationstate.v1.Notification
-	(*User)(nil),                     // 58: holdfast.notificationstate.v1.User
-	(*InboxEntry)(nil),               // 59: holdfast.notificationstate.v1.InboxEntry
-	(State)(0),                       // 60: holdfast.notificationstate.v1.State
-	(*InboxHead)(nil),                // 61: holdfast.notificationstate.v1.InboxHead
+	(*Suppressions)(nil),             // 11: holdfast.notificationstate.v1.Suppressions
+	(*FindSuppressions)(nil),         // 12: holdfast.notificationstate.v1.FindSuppressions
+	(*SuppressionLookup)(nil),        // 13: holdfast.notificationstate.v1.SuppressionLookup
+	(*FoundSuppressions)(nil),        // 14: holdfast.notificationstate.v1.FoundSuppressions
+	(*Lift)(nil),                     // 15: holdfast.notificationstate.v1.Lift
+	(*Lifted)(nil),                   // 16: holdfast.notificationstate.v1.Lifted
+	(*LiftInProfile)(nil),            // 17: holdfast.notificationstate.v1.LiftInProfile
+	(*FindRecipient)(nil),            // 18: holdfast.notificationstate.v1.FindRecipient
+	(*CreateJob)(nil),                // 19: holdfast.notificationstate.v1.CreateJob
+	(*StorePages)(nil),               // 20: holdfast.notificationstate.v1.StorePages
+	(*JobRef)(nil),                   // 21: holdfast.notificationstate.v1.JobRef
+	(*JobState)(nil),                 // 22: holdfast.notificationstate.v1.JobState
+	(*FanOut)(nil),                   // 23: holdfast.notificationstate.v1.FanOut
+	(*FannedOut)(nil),                // 24: holdfast.notificationstate.v1.FannedOut
+	(*Unlist)(nil),                   // 25: holdfast.notificationstate.v1.Unlist
+	(*Advance)(nil),                  // 26: holdfast.notificationstate.v1.Advance
+	(*FindUsers)(nil),                // 27: holdfast.notificationstate.v1.FindUsers
+	(*FoundUsers)(nil),               // 28: holdfast.notificationstate.v1.FoundUsers
+	(*FindWork)(nil),                 // 29: holdfast.notificationstate.v1.FindWork
+	(*FoundWork)(nil),                // 30: holdfast.notificationstate.v1.FoundWork
+	(*Work)(nil),                     // 31: holdfast.notificationstate.v1.Work
+	(*Lanes)(nil),                    // 32: holdfast.notificationstate.v1.Lanes
+	(*ListJobs)(nil),                 // 33: holdfast.notificationstate.v1.ListJobs
+	(*Jobs)(nil),                     // 34: holdfast.notificationstate.v1.Jobs
+	(*FindWaiting)(nil),              // 35: holdfast.notificationstate.v1.FindWaiting
+	(*Waiting)(nil),                  // 36: holdfast.notificationstate.v1.Waiting
+	(*WaitingJob)(nil),               // 37: holdfast.notificationstate.v1.WaitingJob
+	(*Target)(nil),                   // 38: holdfast.notificationstate.v1.Target
+	(*Step)(nil),                     // 39: holdfast.notificationstate.v1.Step
+	(*Postpone)(nil),                 // 40: holdfast.notificationstate.v1.Postpone
+	(*Begin)(nil),                    // 41: holdfast.notificationstate.v1.Begin
+	(*End)(nil),                      // 42: holdfast.notificationstate.v1.End
+	(*Stepped)(nil),                  // 43: holdfast.notificationstate.v1.Stepped
+	(*Report)(nil),                   // 44: holdfast.notificationstate.v1.Report
+	(*Gone)(nil),                     // 45: holdfast.notificationstate.v1.Gone
+	(*Receipt)(nil),                  // 46: holdfast.notificationstate.v1.Receipt
+	(*ReadLog)(nil),                  // 47: holdfast.notificationstate.v1.ReadLog
+	(*Log)(nil),                      // 48: holdfast.notificationstate.v1.Log
+	(*ReadInbox)(nil),                // 49: holdfast.notificationstate.v1.ReadInbox
+	(*InboxPage)(nil),                // 50: holdfast.notificationstate.v1.InboxPage
+	(*MarkRead)(nil),                 // 51: holdfast.notificationstate.v1.MarkRead
+	(*ReadDays)(nil),                 // 52: holdfast.notificationstate.v1.ReadDays
+	(*Days)(nil),                     // 53: holdfast.notificationstate.v1.Days
+	(*notifications.Template)(nil),   // 54: holdfast.notifications.v1.Template
+	(*Contact)(nil),                  // 55: holdfast.notificationstate.v1.Contact
+	(*notifications.Preference)(nil), // 56: holdfast.notifications.v1.Preference
+	(*Device)(nil),                   // 57: holdfast.notificationstate.v1.Device
+	(*Owner)(nil),                    // 58: holdfast.notificationstate.v1.Owner
+	(*Suppression)(nil),              // 59: holdfast.notificationstate.v1.Suppression
+	(*Job)(nil),                      // 60: holdfast.notificationstate.v1.Job
+	(*Page)(nil),                     // 61: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 62: holdfast.notificationstate.v1.Totals
+	(*Plan)(nil),                     // 63: holdfast.notificationstate.v1.Plan
+	(*Cursor)(nil),                   // 64: holdfast.notificationstate.v1.Cursor
+	(*Audience)(nil),                 // 65: holdfast.notificationstate.v1.Audience
+	(*Notification)(nil),             // 66: holdfast.notificationstate.v1.Notification
+	(*User)(nil),                     // 67: holdfast.notificationstate.v1.User
+	(*InboxEntry)(nil),               // 68: holdfast.notificationstate.v1.InboxEntry
+	(State)(0),                       // 69: holdfast.notificationstate.v1.State
+	(*InboxHead)(nil),                // 70: holdfast.notificationstate.v1.InboxHead
 }
 var file_holdfast_notificationstate_v1_ops_proto_depIdxs = []int32{
-	46, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
-	47, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
-	48, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
-	49, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
-	49, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
-	49, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
-	50, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
-	51, // 7: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
-	52, // 8: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
-	51, // 9: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
-	53, // 10: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
-	54, // 11: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
-	55, // 12: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	56, // 13: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
-	55, // 14: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	55, // 15: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
-	23, // 16: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
-	51, // 17: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
-	52, // 18: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
-	57, // 19: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	58, // 20: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
-	51, // 21: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
-	29, // 22: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
-	51, // 23: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
-	30, // 24: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
-	32, // 25: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
-	33, // 26: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
-	59, // 27: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
-	34, // 28: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
-	60, // 29: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
-	30, // 30: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
-	34, // 31: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
-	37, // 32: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
-	0,  // 33: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
-	57, // 34: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	59, // 35: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
-	61, // 36: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
-	53, // 37: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
-	38, // [38:38] is the sub-list for method output_type
-	38, // [38:38] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	54, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
+	55, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
+	56, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
+	57, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
+	57, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
+	57, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
+	58, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
+	59, // 7: holdfast.notificationstate.v1.Suppressions.entries:type_name -> holdfast.notificationstate.v1.Suppression
+	13, // 8: holdfast.notificationstate.v1.FindSuppressions.lookups:type_name -> holdfast.notificationstate.v1.SuppressionLookup
+	11, // 9: holdfast.notificationstate.v1.FoundSuppressions.results:type_name -> holdfast.notificationstate.v1.Suppressions
+	13, // 10: holdfast.notificationstate.v1.Lift.lookup:type_name -> holdfast.notificationstate.v1.SuppressionLookup
+	60, // 11: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
+	61, // 12: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
+	60, // 13: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
+	62, // 14: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
+	63, // 15: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
+	64, // 16: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	65, // 17: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
+	64, // 18: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	64, // 19: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
+	31, // 20: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
+	60, // 21: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
+	61, // 22: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
+	66, // 23: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	67, // 24: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
+	60, // 25: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
+	37, // 26: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
+	60, // 27: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
+	38, // 28: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
+	40, // 29: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
+	41, // 30: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
+	68, // 31: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
+	42, // 32: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
+	69, // 33: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
+	38, // 34: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
+	42, // 35: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
+	45, // 36: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
+	0,  // 37: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
+	66, // 38: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	68, // 39: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
+	70, // 40: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
+	62, // 41: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
+	42, // [42:42] is the sub-list for method output_type
+	42, // [42:42] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notificationstate_v1_ops_proto_init() }
@@ -3219,7 +3692,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 		return
 	}
 	file_holdfast_notificationstate_v1_rows_proto_init()
-	file_holdfast_notificationstate_v1_ops_proto_msgTypes[30].OneofWrappers = []any{
+	file_holdfast_notificationstate_v1_ops_proto_msgTypes[38].OneofWrappers = []any{
 		(*Step_Schedule)(nil),
 		(*Step_Postpone)(nil),
 		(*Step_Begin)(nil),
@@ -3232,7 +3705,7 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_ops_proto_rawDesc), len(file_holdfast_notificationstate_v1_ops_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   45,
+			NumMessages:   53,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -185,7 +185,7 @@ type User struct {
 	Profile     *Contact                    `protobuf:"bytes,3,opt,name=profile,proto3" json:"profile,omitempty"`
 	Devices     []*Device                   `protobuf:"bytes,4,rep,name=devices,proto3" json:"devices,omitempty"`
 	Preferences []*notifications.Preference `protobuf:"bytes,5,rep,name=preferences,proto3" json:"preferences,omitempty"`
-	// Channels whose address in the profile must not be used.
+	// Channels whose address in the profile must not be used. From feature level 18 on, new suppressions are Suppression rows instead.
 	Suppressed    []string `protobuf:"bytes,6,rep,name=suppressed,proto3" json:"suppressed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -564,6 +564,93 @@ func (x *Owner) GetClaim() uint64 {
 	return 0
 }
 
+// Suppression blocks messages to an address on one channel, for the users in its scope.
+type Suppression struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In normalized form.
+	Address string `protobuf:"bytes,1,opt,name=address,proto3" json:"address,omitempty"`
+	Channel string `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	// A grant pattern for user ids.
+	Scope         string `protobuf:"bytes,3,opt,name=scope,proto3" json:"scope,omitempty"`
+	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
+	Detail        string `protobuf:"bytes,5,opt,name=detail,proto3" json:"detail,omitempty"`
+	CreatedAt     int64  `protobuf:"varint,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Suppression) Reset() {
+	*x = Suppression{}
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Suppression) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Suppression) ProtoMessage() {}
+
+func (x *Suppression) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Suppression.ProtoReflect.Descriptor instead.
+func (*Suppression) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *Suppression) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Suppression) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *Suppression) GetScope() string {
+	if x != nil {
+		return x.Scope
+	}
+	return ""
+}
+
+func (x *Suppression) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Suppression) GetDetail() string {
+	if x != nil {
+		return x.Detail
+	}
+	return ""
+}
+
+func (x *Suppression) GetCreatedAt() int64 {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return 0
+}
+
 // Plan holds the settings shared by all notifications of one run of a job.
 type Plan struct {
 	state     protoimpl.MessageState `protogen:"open.v1"`
@@ -573,6 +660,8 @@ type Plan struct {
 	Channels  []string               `protobuf:"bytes,4,rep,name=channels,proto3" json:"channels,omitempty"`
 	Priority  uint32                 `protobuf:"varint,5,opt,name=priority,proto3" json:"priority,omitempty"`
 	Mandatory bool                   `protobuf:"varint,6,opt,name=mandatory,proto3" json:"mandatory,omitempty"`
+	// The grant patterns of the sender, if it is a tenant. A notification keeps only the broadest one that matches its user.
+	Senders []string `protobuf:"bytes,20,rep,name=senders,proto3" json:"senders,omitempty"`
 	// Stop at the first channel that succeeds.
 	First    bool  `protobuf:"varint,7,opt,name=first,proto3" json:"first,omitempty"`
 	Digest   int64 `protobuf:"varint,8,opt,name=digest,proto3" json:"digest,omitempty"`
@@ -597,7 +686,7 @@ type Plan struct {
 
 func (x *Plan) Reset() {
 	*x = Plan{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -609,7 +698,7 @@ func (x *Plan) String() string {
 func (*Plan) ProtoMessage() {}
 
 func (x *Plan) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[6]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -622,7 +711,7 @@ func (x *Plan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Plan.ProtoReflect.Descriptor instead.
 func (*Plan) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Plan) GetTemplate() string {
@@ -665,6 +754,13 @@ func (x *Plan) GetMandatory() bool {
 		return x.Mandatory
 	}
 	return false
+}
+
+func (x *Plan) GetSenders() []string {
+	if x != nil {
+		return x.Senders
+	}
+	return nil
 }
 
 func (x *Plan) GetFirst() bool {
@@ -755,7 +851,7 @@ type Variant struct {
 
 func (x *Variant) Reset() {
 	*x = Variant{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -767,7 +863,7 @@ func (x *Variant) String() string {
 func (*Variant) ProtoMessage() {}
 
 func (x *Variant) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[7]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -780,7 +876,7 @@ func (x *Variant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Variant.ProtoReflect.Descriptor instead.
 func (*Variant) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Variant) GetName() string {
@@ -832,7 +928,7 @@ type Notification struct {
 
 func (x *Notification) Reset() {
 	*x = Notification{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -844,7 +940,7 @@ func (x *Notification) String() string {
 func (*Notification) ProtoMessage() {}
 
 func (x *Notification) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -857,7 +953,7 @@ func (x *Notification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Notification.ProtoReflect.Descriptor instead.
 func (*Notification) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Notification) GetUser() string {
@@ -977,6 +1073,8 @@ type Delivery struct {
 	Attempt  uint64 `protobuf:"fixed64,10,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	Provider string `protobuf:"bytes,11,opt,name=provider,proto3" json:"provider,omitempty"`
 	Address  string `protobuf:"bytes,12,opt,name=address,proto3" json:"address,omitempty"`
+	// The Message-ID of the last attempt to send a mail.
+	MessageId string `protobuf:"bytes,24,opt,name=message_id,json=messageId,proto3" json:"message_id,omitempty"`
 	// The providers, or for push the devices, that have failed since the last backoff.
 	Tried []string `protobuf:"bytes,13,rep,name=tried,proto3" json:"tried,omitempty"`
 	// done lists the providers or devices that will not be tried again. partly_sent is true if the message was sent to at least one
@@ -997,7 +1095,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +1107,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +1120,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Delivery) GetChannel() string {
@@ -1109,6 +1207,13 @@ func (x *Delivery) GetAddress() string {
 	return ""
 }
 
+func (x *Delivery) GetMessageId() string {
+	if x != nil {
+		return x.MessageId
+	}
+	return ""
+}
+
 func (x *Delivery) GetTried() []string {
 	if x != nil {
 		return x.Tried
@@ -1176,7 +1281,7 @@ type Digest struct {
 
 func (x *Digest) Reset() {
 	*x = Digest{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1188,7 +1293,7 @@ func (x *Digest) String() string {
 func (*Digest) ProtoMessage() {}
 
 func (x *Digest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1201,7 +1306,7 @@ func (x *Digest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Digest.ProtoReflect.Descriptor instead.
 func (*Digest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Digest) GetMembers() [][]byte {
@@ -1233,7 +1338,7 @@ type OpenDigest struct {
 
 func (x *OpenDigest) Reset() {
 	*x = OpenDigest{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1245,7 +1350,7 @@ func (x *OpenDigest) String() string {
 func (*OpenDigest) ProtoMessage() {}
 
 func (x *OpenDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1258,7 +1363,7 @@ func (x *OpenDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenDigest.ProtoReflect.Descriptor instead.
 func (*OpenDigest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *OpenDigest) GetId() []byte {
@@ -1301,7 +1406,7 @@ type History struct {
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1313,7 +1418,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1326,7 +1431,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *History) GetSeries() []*Series {
@@ -1354,7 +1459,7 @@ type Series struct {
 
 func (x *Series) Reset() {
 	*x = Series{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1366,7 +1471,7 @@ func (x *Series) String() string {
 func (*Series) ProtoMessage() {}
 
 func (x *Series) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1379,7 +1484,7 @@ func (x *Series) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Series.ProtoReflect.Descriptor instead.
 func (*Series) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Series) GetCategory() string {
@@ -1419,7 +1524,7 @@ type InboxHead struct {
 
 func (x *InboxHead) Reset() {
 	*x = InboxHead{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1431,7 +1536,7 @@ func (x *InboxHead) String() string {
 func (*InboxHead) ProtoMessage() {}
 
 func (x *InboxHead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1444,7 +1549,7 @@ func (x *InboxHead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxHead.ProtoReflect.Descriptor instead.
 func (*InboxHead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *InboxHead) GetFirst() uint64 {
@@ -1500,7 +1605,7 @@ type InboxEntry struct {
 
 func (x *InboxEntry) Reset() {
 	*x = InboxEntry{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1512,7 +1617,7 @@ func (x *InboxEntry) String() string {
 func (*InboxEntry) ProtoMessage() {}
 
 func (x *InboxEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1525,7 +1630,7 @@ func (x *InboxEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxEntry.ProtoReflect.Descriptor instead.
 func (*InboxEntry) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InboxEntry) GetId() uint64 {
@@ -1616,7 +1721,7 @@ type Job struct {
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1628,7 +1733,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1641,7 +1746,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Job) GetId() []byte {
@@ -1769,7 +1874,7 @@ type Audience struct {
 
 func (x *Audience) Reset() {
 	*x = Audience{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1781,7 +1886,7 @@ func (x *Audience) String() string {
 func (*Audience) ProtoMessage() {}
 
 func (x *Audience) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1794,7 +1899,7 @@ func (x *Audience) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Audience.ProtoReflect.Descriptor instead.
 func (*Audience) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Audience) GetPages() uint32 {
@@ -1828,7 +1933,7 @@ type Criterion struct {
 
 func (x *Criterion) Reset() {
 	*x = Criterion{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1840,7 +1945,7 @@ func (x *Criterion) String() string {
 func (*Criterion) ProtoMessage() {}
 
 func (x *Criterion) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1853,7 +1958,7 @@ func (x *Criterion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Criterion.ProtoReflect.Descriptor instead.
 func (*Criterion) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Criterion) GetAttribute() string {
@@ -1884,7 +1989,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1896,7 +2001,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1909,7 +2014,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Cursor) GetPage() uint32 {
@@ -1950,7 +2055,7 @@ type Page struct {
 
 func (x *Page) Reset() {
 	*x = Page{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1962,7 +2067,7 @@ func (x *Page) String() string {
 func (*Page) ProtoMessage() {}
 
 func (x *Page) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1975,7 +2080,7 @@ func (x *Page) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Page.ProtoReflect.Descriptor instead.
 func (*Page) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Page) GetUsers() []string {
@@ -1999,7 +2104,7 @@ type Totals struct {
 
 func (x *Totals) Reset() {
 	*x = Totals{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2011,7 +2116,7 @@ func (x *Totals) String() string {
 func (*Totals) ProtoMessage() {}
 
 func (x *Totals) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2024,7 +2129,7 @@ func (x *Totals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Totals.ProtoReflect.Descriptor instead.
 func (*Totals) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Totals) GetRecipients() int64 {
@@ -2074,7 +2179,7 @@ type Tally struct {
 
 func (x *Tally) Reset() {
 	*x = Tally{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2086,7 +2191,7 @@ func (x *Tally) String() string {
 func (*Tally) ProtoMessage() {}
 
 func (x *Tally) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2099,7 +2204,7 @@ func (x *Tally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tally.ProtoReflect.Descriptor instead.
 func (*Tally) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Tally) GetVariant() string {
@@ -2182,7 +2287,7 @@ type Marker struct {
 
 func (x *Marker) Reset() {
 	*x = Marker{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2194,7 +2299,7 @@ func (x *Marker) String() string {
 func (*Marker) ProtoMessage() {}
 
 func (x *Marker) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2207,7 +2312,7 @@ func (x *Marker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Marker.ProtoReflect.Descriptor instead.
 func (*Marker) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Marker) GetKeepUntil() int64 {
@@ -2258,14 +2363,23 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06active\x18\t \x01(\bR\x06active\"1\n" +
 	"\x05Owner\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x14\n" +
-	"\x05claim\x18\x02 \x01(\x04R\x05claim\"\xfe\x03\n" +
+	"\x05claim\x18\x02 \x01(\x04R\x05claim\"\xa6\x01\n" +
+	"\vSuppression\x12\x18\n" +
+	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x18\n" +
+	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
+	"\x05scope\x18\x03 \x01(\tR\x05scope\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
+	"\x06detail\x18\x05 \x01(\tR\x06detail\x12\x1d\n" +
+	"\n" +
+	"created_at\x18\x06 \x01(\x03R\tcreatedAt\"\x98\x04\n" +
 	"\x04Plan\x12\x1a\n" +
 	"\btemplate\x18\x01 \x01(\tR\btemplate\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x1a\n" +
 	"\bcategory\x18\x03 \x01(\tR\bcategory\x12\x1a\n" +
 	"\bchannels\x18\x04 \x03(\tR\bchannels\x12\x1a\n" +
 	"\bpriority\x18\x05 \x01(\rR\bpriority\x12\x1c\n" +
-	"\tmandatory\x18\x06 \x01(\bR\tmandatory\x12\x14\n" +
+	"\tmandatory\x18\x06 \x01(\bR\tmandatory\x12\x18\n" +
+	"\asenders\x18\x14 \x03(\tR\asenders\x12\x14\n" +
 	"\x05first\x18\a \x01(\bR\x05first\x12\x16\n" +
 	"\x06digest\x18\b \x01(\x03R\x06digest\x12\x1a\n" +
 	"\bescalate\x18\t \x01(\x03R\bescalate\x12\x1c\n" +
@@ -2303,7 +2417,7 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\tcancelled\x18\v \x01(\bR\tcancelled\x12\x10\n" +
 	"\x03day\x18\f \x01(\rR\x03day\x12\x1a\n" +
 	"\bposition\x18\r \x01(\x04R\bposition\x12\x16\n" +
-	"\x06single\x18\x0e \x01(\bR\x06single\"\xf5\x04\n" +
+	"\x06single\x18\x0e \x01(\bR\x06single\"\x94\x05\n" +
 	"\bDelivery\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12:\n" +
 	"\x05state\x18\x02 \x01(\x0e2$.holdfast.notificationstate.v1.StateR\x05state\x12I\n" +
@@ -2319,7 +2433,9 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\aattempt\x18\n" +
 	" \x01(\x06R\aattempt\x12\x1a\n" +
 	"\bprovider\x18\v \x01(\tR\bprovider\x12\x18\n" +
-	"\aaddress\x18\f \x01(\tR\aaddress\x12\x14\n" +
+	"\aaddress\x18\f \x01(\tR\aaddress\x12\x1d\n" +
+	"\n" +
+	"message_id\x18\x18 \x01(\tR\tmessageId\x12\x14\n" +
 	"\x05tried\x18\r \x03(\tR\x05tried\x12\x12\n" +
 	"\x04done\x18\x0e \x03(\tR\x04done\x12\x1f\n" +
 	"\vpartly_sent\x18\x0f \x01(\bR\n" +
@@ -2454,7 +2570,7 @@ func file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_notificationstate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 24)
+var file_holdfast_notificationstate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_holdfast_notificationstate_v1_rows_proto_goTypes = []any{
 	(State)(0),                       // 0: holdfast.notificationstate.v1.State
 	(Engagement)(0),                  // 1: holdfast.notificationstate.v1.Engagement
@@ -2464,44 +2580,45 @@ var file_holdfast_notificationstate_v1_rows_proto_goTypes = []any{
 	(*Attribute)(nil),                // 5: holdfast.notificationstate.v1.Attribute
 	(*Device)(nil),                   // 6: holdfast.notificationstate.v1.Device
 	(*Owner)(nil),                    // 7: holdfast.notificationstate.v1.Owner
-	(*Plan)(nil),                     // 8: holdfast.notificationstate.v1.Plan
-	(*Variant)(nil),                  // 9: holdfast.notificationstate.v1.Variant
-	(*Notification)(nil),             // 10: holdfast.notificationstate.v1.Notification
-	(*Delivery)(nil),                 // 11: holdfast.notificationstate.v1.Delivery
-	(*Digest)(nil),                   // 12: holdfast.notificationstate.v1.Digest
-	(*OpenDigest)(nil),               // 13: holdfast.notificationstate.v1.OpenDigest
-	(*History)(nil),                  // 14: holdfast.notificationstate.v1.History
-	(*Series)(nil),                   // 15: holdfast.notificationstate.v1.Series
-	(*InboxHead)(nil),                // 16: holdfast.notificationstate.v1.InboxHead
-	(*InboxEntry)(nil),               // 17: holdfast.notificationstate.v1.InboxEntry
-	(*Job)(nil),                      // 18: holdfast.notificationstate.v1.Job
-	(*Audience)(nil),                 // 19: holdfast.notificationstate.v1.Audience
-	(*Criterion)(nil),                // 20: holdfast.notificationstate.v1.Criterion
-	(*Cursor)(nil),                   // 21: holdfast.notificationstate.v1.Cursor
-	(*Page)(nil),                     // 22: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 23: holdfast.notificationstate.v1.Totals
-	(*Tally)(nil),                    // 24: holdfast.notificationstate.v1.Tally
-	(*Marker)(nil),                   // 25: holdfast.notificationstate.v1.Marker
-	(*notifications.Preference)(nil), // 26: holdfast.notifications.v1.Preference
+	(*Suppression)(nil),              // 8: holdfast.notificationstate.v1.Suppression
+	(*Plan)(nil),                     // 9: holdfast.notificationstate.v1.Plan
+	(*Variant)(nil),                  // 10: holdfast.notificationstate.v1.Variant
+	(*Notification)(nil),             // 11: holdfast.notificationstate.v1.Notification
+	(*Delivery)(nil),                 // 12: holdfast.notificationstate.v1.Delivery
+	(*Digest)(nil),                   // 13: holdfast.notificationstate.v1.Digest
+	(*OpenDigest)(nil),               // 14: holdfast.notificationstate.v1.OpenDigest
+	(*History)(nil),                  // 15: holdfast.notificationstate.v1.History
+	(*Series)(nil),                   // 16: holdfast.notificationstate.v1.Series
+	(*InboxHead)(nil),                // 17: holdfast.notificationstate.v1.InboxHead
+	(*InboxEntry)(nil),               // 18: holdfast.notificationstate.v1.InboxEntry
+	(*Job)(nil),                      // 19: holdfast.notificationstate.v1.Job
+	(*Audience)(nil),                 // 20: holdfast.notificationstate.v1.Audience
+	(*Criterion)(nil),                // 21: holdfast.notificationstate.v1.Criterion
+	(*Cursor)(nil),                   // 22: holdfast.notificationstate.v1.Cursor
+	(*Page)(nil),                     // 23: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 24: holdfast.notificationstate.v1.Totals
+	(*Tally)(nil),                    // 25: holdfast.notificationstate.v1.Tally
+	(*Marker)(nil),                   // 26: holdfast.notificationstate.v1.Marker
+	(*notifications.Preference)(nil), // 27: holdfast.notifications.v1.Preference
 }
 var file_holdfast_notificationstate_v1_rows_proto_depIdxs = []int32{
 	4,  // 0: holdfast.notificationstate.v1.User.profile:type_name -> holdfast.notificationstate.v1.Contact
 	6,  // 1: holdfast.notificationstate.v1.User.devices:type_name -> holdfast.notificationstate.v1.Device
-	26, // 2: holdfast.notificationstate.v1.User.preferences:type_name -> holdfast.notifications.v1.Preference
+	27, // 2: holdfast.notificationstate.v1.User.preferences:type_name -> holdfast.notifications.v1.Preference
 	5,  // 3: holdfast.notificationstate.v1.Contact.attributes:type_name -> holdfast.notificationstate.v1.Attribute
-	9,  // 4: holdfast.notificationstate.v1.Plan.variants:type_name -> holdfast.notificationstate.v1.Variant
-	8,  // 5: holdfast.notificationstate.v1.Notification.plan:type_name -> holdfast.notificationstate.v1.Plan
-	9,  // 6: holdfast.notificationstate.v1.Notification.variant:type_name -> holdfast.notificationstate.v1.Variant
-	11, // 7: holdfast.notificationstate.v1.Notification.deliveries:type_name -> holdfast.notificationstate.v1.Delivery
+	10, // 4: holdfast.notificationstate.v1.Plan.variants:type_name -> holdfast.notificationstate.v1.Variant
+	9,  // 5: holdfast.notificationstate.v1.Notification.plan:type_name -> holdfast.notificationstate.v1.Plan
+	10, // 6: holdfast.notificationstate.v1.Notification.variant:type_name -> holdfast.notificationstate.v1.Variant
+	12, // 7: holdfast.notificationstate.v1.Notification.deliveries:type_name -> holdfast.notificationstate.v1.Delivery
 	0,  // 8: holdfast.notificationstate.v1.Delivery.state:type_name -> holdfast.notificationstate.v1.State
 	1,  // 9: holdfast.notificationstate.v1.Delivery.engagement:type_name -> holdfast.notificationstate.v1.Engagement
-	15, // 10: holdfast.notificationstate.v1.History.series:type_name -> holdfast.notificationstate.v1.Series
+	16, // 10: holdfast.notificationstate.v1.History.series:type_name -> holdfast.notificationstate.v1.Series
 	5,  // 11: holdfast.notificationstate.v1.InboxEntry.data:type_name -> holdfast.notificationstate.v1.Attribute
-	8,  // 12: holdfast.notificationstate.v1.Job.plan:type_name -> holdfast.notificationstate.v1.Plan
-	19, // 13: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
-	21, // 14: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	20, // 15: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
-	24, // 16: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
+	9,  // 12: holdfast.notificationstate.v1.Job.plan:type_name -> holdfast.notificationstate.v1.Plan
+	20, // 13: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
+	22, // 14: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	21, // 15: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
+	25, // 16: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
 	17, // [17:17] is the sub-list for method output_type
 	17, // [17:17] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
@@ -2520,7 +2637,7 @@ func file_holdfast_notificationstate_v1_rows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_rows_proto_rawDesc), len(file_holdfast_notificationstate_v1_rows_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   24,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -121,8 +121,6 @@ type Result struct {
 	Scope Scope
 	// GoneSince is when the address ceased to exist, if that is known.
 	GoneSince time.Time
-	// Stopped is true if the outcome is Gone because the recipient has opted out at the provider, as with an SMS STOP.
-	Stopped bool
 }
 
 const maxDetailBytes = 200

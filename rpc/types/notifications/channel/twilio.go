@@ -114,13 +114,11 @@ func classifyTwilio(resp webhook.Response, result *Result) {
 		result.Outcome = Unknown
 	case IsGoneCode(strconv.Itoa(body.Code)):
 		result.Outcome = Gone
-		result.Stopped = IsStopCode(strconv.Itoa(body.Code))
 	case resp.Status == http.StatusNotFound: // the URL or the account is wrong
 		result.Outcome = Retry
 	}
 
-	const repliedStop = 21610
-	if body.Code == repliedStop {
+	if IsStopCode(strconv.Itoa(body.Code)) {
 		result.Scope = ScopeOptOut
 	}
 }

@@ -135,7 +135,7 @@ func (t *term) suppressGone(d *delivery, o option, m *channel.Message, result ch
 
 	scope := machine.ScopeFor(d.plan.Senders, d.notification.User)
 	entry := shards.NewSuppression(t.Node, "", d.Channel, scope, machine.ReasonGone, result.Detail)
-	if result.Stopped {
+	if result.Scope == channel.ScopeOptOut {
 		entry.Reason = machine.ReasonStopped
 	}
 
@@ -170,7 +170,9 @@ func (t *term) suppressDevice(ctx context.Context, user string, device *state.De
 		return err
 	}
 
-	isUnchanged := func(now *state.Device) bool { return now.Address == device.Address && now.RegisteredAt == device.RegisteredAt }
+	isUnchanged := func(now *state.Device) bool {
+		return now.Address == device.Address && now.RegisteredAt == device.RegisteredAt
+	}
 	if !slices.ContainsFunc(u.Devices, isUnchanged) {
 		_, err = shards.Do[state.Lifted](ctx, t.Node, machine.OpLift, machine.LiftGoneDevice(entry.Address, user))
 	}

@@ -47,7 +47,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 	)
 
-	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newProvider(c))
+	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newSuppression(c), newProvider(c))
 	cmd.Example = `  holdfast notify template   # first, store a template such as welcome
   holdfast notify send welcome --user ann --var name=Ann
   holdfast notify inbox ann
