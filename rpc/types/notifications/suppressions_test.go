@@ -28,11 +28,12 @@ func (n *node) suppress(fields string) {
 	n.call("POST", "/notification-suppressions", `{"suppressions": [{%s}]}`, fields)
 }
 
+// sendAndSettle sends to each user in turn, and waits long enough for a provider's permanent error to be confirmed.
 func (n *node) sendAndSettle(template string, users ...string) {
 	n.t.Helper()
 	for _, user := range users {
 		n.send(template, user, "x")
-		n.settle()
+		n.advance(time.Minute)
 	}
 }
 
@@ -143,7 +144,7 @@ func TestSuppressionAppliesOnlyWithinItsScope(t *testing.T) {
 func TestTenantsOwnTheEntriesOfTheirMailsAndNoOthers(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		tenant := func(pattern string) pb.NotificationsClient {
-			return pb.NewNotificationsClient(n.As(&access.Principal{Name: pattern, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: pattern}}}))
+			return pb.NewNotificationsClient(n.As(&access.Principal{Name: pattern, Grants: []access.Grant{{Role: access.Write, Area: Area, Pattern: pattern}}}).Conn)
 		}
 		ctx := n.t.Context()
 		shop := tenant("shop-*")
@@ -177,7 +178,8 @@ func TestTenantsOwnTheEntriesOfTheirMailsAndNoOthers(t *testing.T) {
 func TestSuppressionStopsRetries(t *testing.T) {
 	withMail(t, func(n *node, relay *mailServer) {
 		relay.onRcpt.add(smtpError(450, smtp.EnhancedCode{4, 2, 0}, "later"))
-		n.sendAndSettle("mail", "ann")
+		n.send("mail", "ann", "x")
+		n.settle()
 		n.suppress(`"address": "ann@example.com"`)
 		n.advance(time.Hour)
 		n.wantStates("ann", "email skipped suppressed")
