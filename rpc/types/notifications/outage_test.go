@@ -265,6 +265,7 @@ func TestProviderOutageLosesNoMessageAndNoAddress(t *testing.T) {
 		}
 		if p.gone.status != 0 {
 			outages["every address seems dead"] = always(p.gone)
+			outages["flapping with dead addresses"] = flapping(p.gone)
 		}
 
 		for outage, behavior := range outages {

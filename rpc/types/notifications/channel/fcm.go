@@ -172,6 +172,8 @@ func classifyFCM(resp webhook.Response, result *Result) {
 			return
 		case d.ErrorCode == "SENDER_ID_MISMATCH": // the token is valid, but for another project
 			result.Outcome = Rejected
+		case d.ErrorCode == "QUOTA_EXCEEDED": // FCM also has a quota for each device
+			result.Scope = ScopeAddress
 		case d.ErrorCode == "THIRD_PARTY_AUTH_ERROR": // FCM's APNs credentials are invalid; Android devices are not affected
 			result.Outcome = Retry
 			result.Scope = ScopeAddress

@@ -229,9 +229,9 @@ func (t *relay) transfer(ctx context.Context, s *session, to string, text []byte
 
 	s.client.SkipSMTPUTF8(isASCII) // otherwise the relay could not forward the mail to a server without SMTPUTF8
 	if err := s.client.Mail("<" + t.from.Address + ">"); err != nil {
-		// The relay has not seen the recipient or the message, so even a permanent error is about the account or the sender.
-		rejection := failure("MAIL FROM", err, Retry)
-		return rejection, rejection.Code < 500
+		// The relay has not seen the recipient or the message, so even a permanent error is about the account, the sender or
+		// the session: some relays limit the mails per session.
+		return failure("MAIL FROM", err, Retry), true
 	}
 
 	if err := s.client.Rcpt("<" + to + ">"); err != nil {

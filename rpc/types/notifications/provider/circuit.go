@@ -26,6 +26,8 @@ const (
 	failingTimeout = 2 * time.Minute
 	// logInterval is the minimum time between two warnings about one provider.
 	logInterval = 10 * time.Minute
+	// maxFailedSources is the size at which circuit.failedSources is cleared.
+	maxFailedSources = 4096
 )
 
 // circuit is a circuit breaker that counts the recipients whose messages fail, so that a few bad messages cannot open it however often
@@ -33,7 +35,10 @@ const (
 type circuit struct {
 	breaker webhook.Breaker
 	// failedUsers are the recipients that have been counted since the last success. The list stops growing when the breaker opens.
-	failedUsers    []string
+	failedUsers []string
+	// failedSources holds the jobs and templates whose messages have failed since the last success.
+	failedSources map[string]bool
+
 	lastFailure    channel.Outcome
 	failedAt       time.Time
 	probationUntil time.Time
@@ -41,9 +46,21 @@ type circuit struct {
 	// These count events since the circuit was created, so that ConfirmRejection can tell what has happened while it waited.
 	successes, failures, probes uint64
 
-	// Until reservedUntil, a message with a rank below reservedRank may not be the probe.
+	// Until reservedUntil, a message with a rank below reservedRank may not be the probe. reservedJob made the reservation.
+	reservedJob   string
 	reservedRank  uint32
 	reservedUntil time.Time
+}
+
+// Source is where a message comes from.
+type Source struct{ Job, Template string }
+
+// Attempt describes a message that was passed to a provider.
+type Attempt struct {
+	User string
+	Source
+	// FollowsOutage is true if the message has already waited for a failing provider, perhaps on another node.
+	FollowsOutage bool
 }
 
 // circuitFor returns the circuit for a device's address, which is "" on other channels than push. A provider has one circuit, except
@@ -55,7 +72,7 @@ func (p *Provider) circuitFor(address string) *circuit {
 	}
 
 	if p.circuits[service] == nil {
-		p.circuits[service] = &circuit{}
+		p.circuits[service] = &circuit{failedSources: make(map[string]bool)}
 	}
 	return p.circuits[service]
 }
@@ -68,6 +85,7 @@ func (c *circuit) isFailing() bool {
 // ProbeClaim describes a message that wants to probe an open circuit breaker before its backoff has passed. The zero value claims
 // nothing, so the message waits for the backoff.
 type ProbeClaim struct {
+	Source
 	Priority uint32
 	// IsSingle is true if the message's job has one recipient.
 	IsSingle bool
@@ -79,12 +97,24 @@ type ProbeClaim struct {
 	IsAtMostOnce bool
 }
 
-// rank orders the messages that compete for a probe: by priority, and then single messages before bulk sends.
-func (claim ProbeClaim) rank() uint32 {
-	if claim.IsSingle {
-		return 2*claim.Priority + 1
+// rank orders the messages that compete for a probe. Those whose job and template have not failed come first, because the failures may
+// be the fault of one send. Then higher priorities come first, and then single messages before bulk sends.
+func (c *circuit) rank(claim ProbeClaim) uint32 {
+	if claim == (ProbeClaim{}) {
+		return 0
 	}
-	return 2 * claim.Priority
+
+	rank := 2 * claim.Priority
+	if claim.IsSingle {
+		rank++
+	}
+
+	for _, source := range []string{claim.Job, claim.Template} {
+		if !c.failedSources[source] {
+			rank += 2 * pb.Critical
+		}
+	}
+	return rank
 }
 
 // isUrgent reports whether a message may probe before the backoff has passed.
@@ -110,13 +140,16 @@ func (c *circuit) wait(claim ProbeClaim) time.Duration {
 
 	isUrgent := c.isUrgent(claim)
 	wait := c.breaker.Wait(isUrgent)
-	if claim.rank() < c.reservedRank && time.Now().Before(c.reservedUntil) {
+	rank := c.rank(claim)
+	isReserved := time.Now().Before(c.reservedUntil)
+	if isReserved && rank < c.reservedRank {
 		return max(wait, probeReservation)
 	}
 
 	// Otherwise a backlog of bad messages would take every probe before this message asks again.
-	if isUrgent && wait > 0 {
-		c.reservedRank = claim.rank()
+	if isUrgent && wait > 0 && (!isReserved || rank > c.reservedRank || claim.Job == c.reservedJob) {
+		c.reservedJob = claim.Job
+		c.reservedRank = rank
 		c.reservedUntil = time.Now().Add(wait + probeReservation)
 	}
 	return wait
@@ -128,6 +161,16 @@ func (p *Provider) Wait(address string, claim ProbeClaim) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return max(p.disabledFor(), p.circuitFor(address).wait(claim))
+}
+
+// IsReservedFor reports whether the next probe is reserved for a job that has not failed. Its messages must ask again when Wait says
+// so, or they miss their turn.
+func (p *Provider) IsReservedFor(address, job string) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	c := p.circuitFor(address)
+	return c.reservedJob == job && !c.failedSources[job] && time.Now().Before(c.reservedUntil)
 }
 
 // Permit is a circuit breaker's permission for one attempt. Its holder must call either Record or Cancel.
@@ -172,8 +215,8 @@ func (permit Permit) Cancel() {
 	permit.circuit.breaker.CancelProbe()
 }
 
-// Record updates the circuit breaker and the provider's delivery status with the result of an attempt for a user.
-func (permit Permit) Record(user string, result channel.Result) {
+// Record updates the circuit breaker and the provider's delivery status with the result of an attempt.
+func (permit Permit) Record(attempt Attempt, result channel.Result) {
 	if !result.Scope.MayBeProvider() {
 		permit.Cancel()
 		return
@@ -184,11 +227,11 @@ func (permit Permit) Record(user string, result channel.Result) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	p.slowStart.record(result.Outcome)
+	p.slowStart.record(result.Outcome, p.inFlight())
 	if result.Outcome == channel.Sent {
 		c.recordSuccess()
 	} else {
-		c.recordFailure(user, result)
+		c.recordFailure(attempt, result)
 	}
 
 	// Log a failed probe and not the opening, because attempts in flight often close the breaker again at once.
@@ -202,12 +245,19 @@ func (permit Permit) Record(user string, result channel.Result) {
 func (c *circuit) recordSuccess() {
 	c.successes++
 	c.failedUsers = nil
+	clear(c.failedSources)
 	c.breaker.Success()
 }
 
-func (c *circuit) recordFailure(user string, result channel.Result) {
+func (c *circuit) recordFailure(attempt Attempt, result channel.Result) {
 	c.lastFailure = result.Outcome
 	c.failedAt = time.Now()
+
+	if len(c.failedSources) >= maxFailedSources {
+		clear(c.failedSources)
+	}
+	c.failedSources[attempt.Job] = true
+	c.failedSources[attempt.Template] = true
 
 	retryAfter := result.RetryAfter
 	if result.Scope == channel.ScopeAddress {
@@ -219,9 +269,12 @@ func (c *circuit) recordFailure(user string, result channel.Result) {
 		c.breaker.Trip()
 	case c.breaker.IsOpen(), retryAfter > 0, result.Scope == channel.ScopeProvider:
 		c.breaker.Failure(retryAfter)
-	case !slices.Contains(c.failedUsers, user):
+	case attempt.FollowsOutage && result.Outcome.IsPermanent() && c.successes == 0:
+		// The outage began before this circuit was created. Its retries are too far apart for ConfirmRejection to notice it again.
+		c.breaker.Trip()
+	case !slices.Contains(c.failedUsers, attempt.User):
 		c.failures++
-		c.failedUsers = append(c.failedUsers, user)
+		c.failedUsers = append(c.failedUsers, attempt.User)
 		c.breaker.Failure(0)
 	}
 }

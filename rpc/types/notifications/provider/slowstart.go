@@ -19,7 +19,7 @@ const (
 // slowStart limits the messages in flight as TCP does: each success widens the window by one. An SMS or a call that gets no response is
 // never retried, so without it a provider that hangs would lose a message for each concurrency slot before its circuit breaker opens.
 type slowStart struct {
-	successes   int64 // since slow start began
+	growth      int64 // of the window, since slow start began
 	succeededAt time.Time
 }
 
@@ -27,18 +27,32 @@ func (s *slowStart) window() int64 {
 	if time.Since(s.succeededAt) > windowIdleTimeout {
 		return initialWindow
 	}
-	return initialWindow + s.successes
+	return initialWindow + s.growth
 }
 
-func (s *slowStart) record(outcome channel.Outcome) {
+// record updates the window with the outcome of one of inFlight attempts.
+func (s *slowStart) record(outcome channel.Outcome, inFlight int64) {
 	switch outcome {
 	case channel.Sent:
-		s.successes = s.window() - initialWindow + 1
+		// Only a window that is in use grows (RFC 7661). Otherwise a rate-limited send would widen it far beyond its needs.
+		window := s.window()
+		if 2*inFlight >= window {
+			window++
+		}
+		s.growth = window - initialWindow
 		s.succeededAt = time.Now()
 	case channel.Unknown:
-		s.successes = 0
+		s.growth = 0
 	default:
 	}
+}
+
+// inFlight returns the number of concurrency slots that are in use for the busiest priority.
+func (p *Provider) inFlight() (most int64) {
+	for i := range p.slots {
+		most = max(most, p.slots[i].inUse.Load())
+	}
+	return most
 }
 
 // isBelowWindow reports whether slow start allows another message in pool. It limits only providers of SMS and calls.

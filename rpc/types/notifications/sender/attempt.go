@@ -14,6 +14,7 @@ import (
 	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/render"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
@@ -195,7 +196,7 @@ func (t *term) send(d *delivery, o option, m *channel.Message, attempt uint64) *
 	}
 
 	result := o.provider.Transport.Send(t.sendCtx, m)
-	o.permit.Record(m.UserID, result)
+	o.permit.Record(provider.Attempt{User: m.UserID, Source: d.source(), FollowsOutage: t.followsOutage(d, result)}, result)
 	o.provider.Release(d.plan.Priority)
 	if t.shouldRetryRejection(d, o, result) {
 		result.Outcome = channel.Retry

@@ -341,9 +341,20 @@ func (o *option) admit(d *delivery, claim provider.ProbeClaim) (ok bool) {
 // probeClaim describes a delivery to an open circuit breaker.
 func (t *term) probeClaim(d *delivery) provider.ProbeClaim {
 	return provider.ProbeClaim{
-		Priority: d.plan.Priority, IsSingle: d.notification.Single, TimeLeft: t.timeLeft(d),
+		Source: d.source(), Priority: d.plan.Priority, IsSingle: d.notification.Single, TimeLeft: t.timeLeft(d),
 		IsFirstAttempt: int(d.Attempts) <= len(d.Done), IsAtMostOnce: !d.mayRetryUnknown(),
 	}
+}
+
+func (d *delivery) source() provider.Source {
+	return provider.Source{Job: string(machine.JobOf(d.notification.Id)), Template: d.plan.Template}
+}
+
+// followsOutage reports whether a delivery has waited for an open circuit breaker, or was retried although its only option had already
+// returned this result.
+func (t *term) followsOutage(d *delivery, result channel.Result) bool {
+	isRepeated := d.Attempts > 0 && d.Detail == result.Detail
+	return d.Reason == machine.ReasonProviderDown || (isRepeated && len(t.optionsFor(d.work.User, d.Channel, nil)) == 1)
 }
 
 // inRetryOrder returns the options to try, starting with those that have not failed since the last backoff. The failed ones are appended
@@ -369,7 +380,11 @@ func (d *delivery) inRetryOrder(options []option) []option {
 func (t *term) outageDelay(d *delivery, options []option) time.Duration {
 	wait := notReadyDelay
 	for i, o := range options {
-		if remaining := o.wait(t.probeClaim(d)); i == 0 || remaining < wait {
+		remaining := o.wait(t.probeClaim(d))
+		if remaining <= notReadyDelay && o.provider.IsReservedFor(o.device.GetAddress(), d.source().Job) {
+			return withJitter(max(remaining, time.Millisecond))
+		}
+		if i == 0 || remaining < wait {
 			wait = remaining
 		}
 	}
