@@ -86,19 +86,31 @@ func parseSuppressionKey(key []byte) (*state.Suppression, bool) {
 	return &state.Suppression{Address: parts[0], Channel: parts[1], Scope: parts[2]}, true
 }
 
-// suppress adds an entry, and returns the stored one. An existing entry keeps its reason and time, unless the new one blocks more.
+// suppress adds an entry, and returns the stored one. An existing entry keeps its reason and time, unless the new one outranks it.
 func suppress(tx *fsm.Tx, e *state.Suppression) (*state.Suppression, error) {
 	old, err := suppressions.GetNoCopy(tx, suppressionKey(e))
 	if err != nil {
 		return nil, err
 	}
-	if old != nil && (BlocksMandatory(old) || !BlocksMandatory(e)) {
+	if old != nil && rankOf(old) >= rankOf(e) {
 		return old, nil
 	}
 
 	suppressions.PutNoCopy(tx, suppressionKey(e), e)
 	suppressionIndex.PutNoCopy(tx, suppressionIndexKey(e), &state.Empty{})
 	return e, nil
+}
+
+// rankOf orders the entries that can have the same key by how much they block. A dead device ranks lowest, because its next registration
+// lifts the entry, and that must not undo a person's decision.
+func rankOf(e *state.Suppression) int {
+	switch {
+	case e.Reason == ReasonGone && strings.HasPrefix(e.Address, DevicePrefix):
+		return 0
+	case !BlocksMandatory(e):
+		return 1
+	}
+	return 2
 }
 
 func importSuppressions(tx *fsm.Tx, req *state.Suppressions) (*state.Empty, error) {

@@ -365,6 +365,11 @@ func (s *service) exportSuppressions(ctx context.Context, u serve.User, _ string
 // eraseSuppressions deletes the entries whose scope is a user's id. All others stay, because they do not name the user, and must keep
 // protecting the address if it is stored again.
 func (s *service) eraseSuppressions(ctx context.Context, user string) error {
+	// An erasure accepts any id. As a scope, one that ends in * is a pattern, whose entries protect other users.
+	if strings.HasSuffix(user, "*") {
+		return nil
+	}
+
 	for more := shards.HasSuppressionList(s.node); more; {
 		entries, next, err := s.suppressionPage(ctx, &pb.ListSuppressionsRequest{}, []string{user})
 		if err != nil {

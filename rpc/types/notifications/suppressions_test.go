@@ -11,6 +11,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
@@ -217,5 +218,30 @@ func TestSuppressionInProfileStillHoldsAndCanBeListedAndLifted(t *testing.T) {
 		n.call("POST", "/notification-suppressions/lift", `{"user_id": "ann"}`)
 		n.sendAndSettle("mail", "ann")
 		n.wantStates("ann", "email failed bounced", "email skipped suppressed", "email sent")
+	})
+}
+
+func TestErasingAnIDThatLooksLikeAPatternKeepsTheList(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.suppress(`"address": "ann@example.com"`)
+		n.suppress(`"address": "bob@example.com", "scope": "shop-*"`)
+		for _, id := range []string{"*", "shop-*"} {
+			n.want("the error of the erasure", n.service.UserData.Erase(n.t.Context(), serve.User{ID: id}), nil)
+		}
+		n.want("the number of entries", len(n.suppressions("")), 2)
+	})
+}
+
+func TestRegistrationNeverLiftsWhatAPersonHasSuppressed(t *testing.T) {
+	withNode(t, func(n *node) {
+		for _, reasons := range [][]string{{"gone", "manual"}, {"manual", "gone"}, {"gone", "unsubscribed"}, {"unsubscribed", "gone"}} {
+			for _, reason := range reasons {
+				n.suppress(`"address": "ab12", "channel": "push", "reason": "` + reason + `"`)
+			}
+
+			n.device("ann", "phone", "ios", "ab12")
+			n.want("entries after "+strings.Join(reasons, " and "), len(n.suppressions("user_id=ann")), 1)
+			n.call("POST", "/notification-suppressions/lift", `{"user_id": "ann"}`)
+		}
 	})
 }
