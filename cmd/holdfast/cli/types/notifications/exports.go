@@ -43,10 +43,10 @@ var separators = strings.NewReplacer(" ", "", "_", "", "-", "")
 func simplify(name string) string { return separators.Replace(strings.ToLower(name)) }
 
 // readExport parses a suppression list in CSV format. The reason, channel and scope of defaults apply to lines that lack them.
-func readExport(r io.Reader, defaults *pb.Suppression) (rows []exportRow, _ error) {
-	reader := csv.NewReader(r)
+func readExport(text string, defaults *pb.Suppression) (rows []exportRow, _ error) {
+	// LazyQuotes stays off. With it, a misplaced quote would turn the following lines into one field, and their addresses would be lost.
+	reader := csv.NewReader(strings.NewReader(strings.TrimPrefix(text, "\ufeff")))
 	reader.FieldsPerRecord = -1
-	reader.LazyQuotes = true
 
 	columns := []string{"address", "reason", "time"} // without a header, as in the bulk import format of Amazon SES
 	for isFirst := true; ; isFirst = false {
@@ -59,15 +59,19 @@ func readExport(r io.Reader, defaults *pb.Suppression) (rows []exportRow, _ erro
 		}
 
 		if isFirst {
-			record[0] = strings.Trim(record[0], "\ufeff\"") // a byte order mark also keeps the parser from removing the quotes
 			if header := parseHeader(record); slices.Contains(header, "address") {
 				columns = header
 				continue
 			}
 		}
 
+		// A line can have several addresses, such as an e-mail address and a phone number.
 		line, _ := reader.FieldPos(0)
-		rows = append(rows, exportRow{line, parseRecord(record, columns, defaults)})
+		for _, address := range addressesIn(record, columns) {
+			entry := parseRecord(record, columns, defaults)
+			entry.Address = address
+			rows = append(rows, exportRow{line, entry})
+		}
 	}
 }
 
@@ -79,16 +83,33 @@ func parseHeader(record []string) (columns []string) {
 	return columns
 }
 
+// addressesIn returns the values of a record's address columns. If it has none, the result is one empty address, so that the line is
+// reported as invalid.
+func addressesIn(record, columns []string) (addresses []string) {
+	for i, value := range record[:min(len(record), len(columns))] {
+		if address := cleanField(value); columns[i] == "address" && address != "" {
+			addresses = append(addresses, address)
+		}
+	}
+
+	if len(addresses) == 0 {
+		return []string{""}
+	}
+	return addresses
+}
+
+func cleanField(value string) string { return strings.ToValidUTF8(strings.TrimSpace(value), "\ufffd") }
+
+// parseRecord returns the entry of a record, without an address.
 func parseRecord(record, columns []string, defaults *pb.Suppression) *pb.Suppression {
 	field := func(name string) string {
 		if i := slices.Index(columns, name); i >= 0 && i < len(record) {
-			return strings.ToValidUTF8(strings.TrimSpace(record[i]), "\ufffd")
+			return cleanField(record[i])
 		}
 		return ""
 	}
 
 	entry := &pb.Suppression{
-		Address:   field("address"),
 		Channel:   cmp.Or(field("channel"), defaults.Channel),
 		Scope:     cmp.Or(field("scope"), defaults.Scope),
 		Reason:    exportReasons[simplify(field("reason"))],

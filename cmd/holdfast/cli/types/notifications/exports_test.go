@@ -2,7 +2,6 @@ package notifications
 
 import (
 	"fmt"
-	"strings"
 	"testing"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
@@ -19,7 +18,7 @@ func TestExportsOfMailServicesAreRecognized(t *testing.T) {
 			"2 ann@example.com complained 1700000000 ",
 		},
 	} {
-		rows, err := readExport(strings.NewReader(c.text), &pb.Suppression{Reason: "manual"})
+		rows, err := readExport(c.text, &pb.Suppression{Reason: "manual"})
 		if err != nil || len(rows) != 1 {
 			t.Fatalf("%s: got %d rows and error %v", name, len(rows), err)
 		}
@@ -28,5 +27,16 @@ func TestExportsOfMailServicesAreRecognized(t *testing.T) {
 		if got := fmt.Sprintf("%d %s %s %d %s", rows[0].line, e.Address, e.Reason, e.CreatedAt.GetSeconds(), e.Detail); got != c.want {
 			t.Errorf("%s: got %q, want %q", name, got, c.want)
 		}
+	}
+}
+
+func TestImportLosesNoAddressSilently(t *testing.T) {
+	rows, err := readExport("email,phone\nann@example.com,+4930123456\n,+4930123457\n", &pb.Suppression{})
+	if err != nil || len(rows) != 3 {
+		t.Errorf("two columns of addresses: got %d rows and error %v, want 3 rows", len(rows), err)
+	}
+
+	if rows, err := readExport("email,reason\nann@example.com,\"550 no\nbob@example.com,550 no\n", &pb.Suppression{}); err == nil {
+		t.Errorf("an unclosed quote: got %d rows, want an error", len(rows))
 	}
 }

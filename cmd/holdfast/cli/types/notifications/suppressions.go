@@ -1,7 +1,6 @@
 package notifications
 
 import (
-	"bytes"
 	"context"
 	"fmt"
 	"slices"
@@ -72,7 +71,7 @@ Invalid lines are reported and skipped, and the exit code is then 1. Importing a
 			return cli.UsageErrorf("%w", err)
 		}
 
-		rows, err := readExport(bytes.NewReader(text), defaults)
+		rows, err := readExport(string(text), defaults)
 		if err != nil {
 			return cli.UsageErrorf("%s: %w", args[0], err)
 		}
