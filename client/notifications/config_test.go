@@ -47,3 +47,12 @@ func TestPreferenceSurvivesListAndPut(t *testing.T) {
 		t.Errorf("got {%v}, want {%v}", got, want)
 	}
 }
+
+func TestPreferenceChangesOnlyWhatItSets(t *testing.T) {
+	if m := (Preference{Enabled: new(false)}).message(); m.Settings != nil {
+		t.Errorf("an opt-out: got {%v}, which clears the cap and the quiet hours", m)
+	}
+	if m := (Preference{FrequencyCap: 0}).message(); m.Settings == nil {
+		t.Errorf("a cap of 0: got {%v}, which deletes an opt-out", m)
+	}
+}

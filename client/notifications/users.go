@@ -172,7 +172,9 @@ type Preference struct {
 
 func (p Preference) message() *notificationspb.Preference {
 	m := &notificationspb.Preference{Category: p.Category, Channel: string(p.Channel), Enabled: p.Enabled}
-	if p.Enabled != nil || p.QuietHoursStart != "" || p.QuietHoursEnd != "" || p.FrequencyCap != 0 {
+
+	// Absent settings keep the stored ones. Without Enabled they are always sent, or the request would delete a stored opt-out.
+	if p.Enabled == nil || p.QuietHoursStart != "" || p.QuietHoursEnd != "" || p.FrequencyCap != 0 {
 		m.Settings = &notificationspb.PreferenceSettings{
 			QuietHoursStart: p.QuietHoursStart,
 			QuietHoursEnd:   p.QuietHoursEnd,
@@ -198,9 +200,11 @@ func preferencesOf(resp *notificationspb.Preferences) (preferences []*Preference
 	return preferences
 }
 
-// PutPreferences replaces the preferences with the given categories and channels, and keeps all others. A preference that has only a
-// category and a channel is removed. Otherwise a nil Enabled keeps the stored value, so setting a cap does not undo an opt-out. Every
-// delivery that starts after PutPreferences returns respects the new preferences.
+// PutPreferences updates the preferences with the given categories and channels, and keeps all others. Every delivery that starts after
+// it returns respects the new preferences.
+//
+// A nil Enabled keeps the stored value, so changing a cap never undoes an opt-out. A preference that sets only Enabled keeps the stored
+// quiet hours and cap. Any other preference replaces both, so one with only a category and a channel clears them.
 func (s *Service) PutPreferences(ctx context.Context, userID string, preferences ...Preference) error {
 	req := &notificationspb.PutPreferencesRequest{UserId: userID}
 	for _, p := range preferences {
@@ -208,6 +212,13 @@ func (s *Service) PutPreferences(ctx context.Context, userID string, preferences
 	}
 
 	_, err := s.api.PutPreferences(ctx, req)
+	return err
+}
+
+// DeletePreference removes a preference, including its opt-out. Deleting a missing preference is not an error.
+func (s *Service) DeletePreference(ctx context.Context, userID, category string, channel Channel) error {
+	removal := &notificationspb.Preference{Category: category, Channel: string(channel)}
+	_, err := s.api.PutPreferences(ctx, &notificationspb.PutPreferencesRequest{UserId: userID, Preferences: []*notificationspb.Preference{removal}})
 	return err
 }
 
