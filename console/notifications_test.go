@@ -33,7 +33,7 @@ func TestNotificationTrackCancelErase(t *testing.T) {
 		c.get("notification-template?id=welcome").status(200).has("2000-01-01", "too little data").lacks(imageTag)
 		c.get("notification-traffic").status(200).has("Attempts per second")
 		c.get("search?q=" + once).has("notification-job?id=" + once)
-		c.get("notification-job?id=" + once).has("completed").lacks("notification-cancel")
+		c.get("notification-job?id=" + once).has("completed").submit("notification-cancel").submit("notification-cancel").has("The job is cancelled")
 		c.get("notification-jobs").has(yearly, "@yearly").lacks(once)
 		c.as("read:notifications:other*").get("notification-job?id=" + yearly).status(404)
 		c.as("read:notifications").get("notification-job?id=" + yearly).status(200).lacks("notification-cancel")

@@ -119,7 +119,10 @@ func planCancel(r *page.Request) (page.Plan, error) {
 	job, err := api(r).Status(r.Context(), &pb.NotificationJobRequest{JobId: r.Get("id")})
 	return page.Plan{
 		Title: "Cancel this job of the template " + job.GetTemplateId(), Command: form.Command("notify cancel", nil, r.Get("id")), Button: "Cancel the job",
-		Steps: []string{"No more of its messages are sent. Messages already in flight still arrive.", "A cancelled job cannot be started again."},
+		Steps: []string{
+			"No more of its messages are sent, not even as a fallback after a late bounce. Messages already in flight still arrive.",
+			"A cancelled job cannot be started again.",
+		},
 	}, err
 }
 
