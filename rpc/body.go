@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/json"
+	"errors"
 	"fmt"
 	"io"
 	"math"
@@ -72,6 +73,9 @@ func (b *body) Read(p []byte) (int, error) {
 	}
 
 	n, err := b.ReadCloser.Read(p)
+	if tooLarge, ok := errors.AsType[*http.MaxBytesError](err); ok {
+		return n, fmt.Errorf("%w: the limit is %d bytes; split the request", err, tooLarge.Limit)
+	}
 	b.estimator.scan(p[:n])
 
 	b.rejection = b.reserve()

@@ -141,7 +141,7 @@ func (s *Server) chargeToKey(r *http.Request) *http.Request {
 func (s *Server) serveRoute(route publicRoute, w http.ResponseWriter, r *http.Request) error {
 	route.setCORSHeaders(w)
 	if isPreflight(r) {
-		w.Header().Set("Access-Control-Allow-Methods", "GET, HEAD, POST, PATCH, DELETE")
+		w.Header().Set("Access-Control-Allow-Methods", "GET, HEAD, POST, PUT, PATCH, DELETE")
 		w.Header().Set("Access-Control-Allow-Headers", "Authorization, *") // the wildcard does not cover Authorization
 		w.Header().Set("Access-Control-Max-Age", "7200")
 		w.WriteHeader(http.StatusNoContent)

@@ -181,19 +181,23 @@ func logEntryOf(logged *notificationspb.LoggedNotification) *LogEntry {
 	}
 
 	for _, d := range logged.Deliveries {
-		entry.Deliveries = append(entry.Deliveries, Delivery{
-			Channel:   Channel(d.Channel),
-			State:     DeliveryState(d.State),
-			Reason:    d.Reason,
-			Detail:    d.Detail,
-			Provider:  d.Provider,
-			Attempts:  int(d.Attempts),
-			MessageID: d.MessageId,
-			DueAt:     conn.TimeOf(d.DueAt),
-			UpdatedAt: conn.TimeOf(d.UpdatedAt),
-		})
+		entry.Deliveries = append(entry.Deliveries, deliveryOf(d))
 	}
 	return entry
+}
+
+func deliveryOf(d *notificationspb.LoggedDelivery) Delivery {
+	return Delivery{
+		Channel:   Channel(d.Channel),
+		State:     DeliveryState(d.State),
+		Reason:    d.Reason,
+		Detail:    d.Detail,
+		Provider:  d.Provider,
+		Attempts:  int(d.Attempts),
+		MessageID: d.MessageId,
+		DueAt:     conn.TimeOf(d.DueAt),
+		UpdatedAt: conn.TimeOf(d.UpdatedAt),
+	}
 }
 
 // ListLog yields a user's notifications from the last 30 days, newest first.

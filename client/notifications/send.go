@@ -58,8 +58,8 @@ type RejectedUser struct {
 	Reason, Detail string
 }
 
-// Send starts a job that sends a template to up to 100,000 users. Invalid ids are skipped and listed in the result. The error is
-// client.ErrNotFound if the template does not exist, and client.ErrInvalid if a variable is missing.
+// Send starts a job that sends a template to up to 100,000 users, whose ids must fit in a request of 4 MiB. Invalid ids are skipped
+// and listed in the result. The error is client.ErrNotFound if the template does not exist, and client.ErrInvalid if a variable is missing.
 func (s *Service) Send(ctx context.Context, template string, userIDs []string, opts *SendOptions) (*SendResult, error) {
 	o := valueOf(opts)
 	variables, err := structOf(o.Variables)

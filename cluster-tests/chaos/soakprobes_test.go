@@ -211,7 +211,7 @@ func (w writer) entry(ctx context.Context, id string) (verify, error) {
 
 func (w writer) notification(ctx context.Context, id string) (verify, error) {
 	return func(ctx context.Context) error {
-		inbox, err := client.Collect(w.Notifications().ListInbox(ctx, id))
+		inbox, err := client.Collect(w.Notifications().ListInbox(ctx, id, nil))
 		return errors.Join(checkFound(len(inbox) == 1, err), ignoreUnknownOutcome(w.Notifications().EraseUser(ctx, id)))
 	}, errorOf(w.Notifications().Send(ctx, soakName, []string{id}, nil))
 }

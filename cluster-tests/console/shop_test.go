@@ -26,7 +26,7 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 
 	dev := startProgram(t, holdfast, "dev", "--data", filepath.Join(dir, "data"), "--http", testproc.AnyPort, "--grpc", testproc.AnyPort)
 	addr := dev.Addr(t, "grpc")
-	shop := startProgram(t, filepath.Join(dir, "shop"), "--addr", addr, "--listen", testproc.AnyPort)
+	shop := startProgram(t, filepath.Join(dir, "shop"), "--addr", addr, "--listen", testproc.AnyPort, "--public-url", "http://"+dev.Addr(t, "http"))
 	url := shop.AwaitLog(t, `the shop is at (\S+)\n`)[1]
 	b := newTab(chromium, t, url)
 	shows := func(path, text string) {
@@ -56,8 +56,22 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 	sendOrder("not an id", 400)
 	sendOrder("", 200)
 	b.submit("/buy") // the same form again, which must not reduce the stock a second time
-	shows("/", "Your Espresso Cups is on its way")
+	b.awaitText("Your Espresso Cups is on its way")
 	b.awaitText("Espresso Cups, 18 euros, 1 left")
+
+	// What happens to the inbox in one tab shows in the other, without a reload.
+	other := b.sibling()
+	other.open("/")
+	other.awaitText("1 unread")
+	b.follow("Your Espresso Cups is on its way")
+	b.await(`document.body.textContent.includes('Espresso Cups: 18 euros')`)
+	other.awaitText("0 unread")
+
+	b.open("/")
+	b.awaitText("is on its way")
+	other.run(`$('[data-action="archive"]').click()`)
+	b.await(`!$('#inbox li')`)
+
 	b.follow("Invoice for Espresso Cups")
 	invoice := eval[string](b, `location.pathname`)
 	shows(invoice, "Espresso Cups: 18 euros")

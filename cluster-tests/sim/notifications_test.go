@@ -76,7 +76,7 @@ func TestFrequencyCapHoldsAcrossNodesAndLeaderKill(t *testing.T) {
 			got[string(n.Deliveries[0].State)+" "+n.Deliveries[0].Reason]++
 		}
 
-		inbox, err := client.Collect(api.ListInbox(ctx, "ann"))
+		inbox, err := client.Collect(api.ListInbox(ctx, "ann", nil))
 		if want := map[string]int{"delivered ": 3, "skipped capped": 47}; err != nil || !maps.Equal(got, want) || len(inbox) != 3 {
 			s.t.Errorf("got %v, %d items and %v, want %v and three items", got, len(inbox), err, want)
 		}
@@ -136,7 +136,7 @@ func TestBulkSendReachesEachUserOnceAcrossLeaderKillAndSplit(t *testing.T) {
 		}
 
 		eachUser(func(user string) error {
-			inbox, err := client.Collect(api.ListInbox(ctx, user))
+			inbox, err := client.Collect(api.ListInbox(ctx, user, nil))
 			if err == nil && len(inbox) != 1 {
 				return fmt.Errorf("%s has %d items, want 1", user, len(inbox))
 			}

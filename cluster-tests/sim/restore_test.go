@@ -124,7 +124,9 @@ const notificationDelay = 20 * time.Second
 
 // checkNotificationDelivery checks that a restored cluster delivers an overdue notification only after deliveries are resumed.
 func (s shop) checkNotificationDelivery(ctx context.Context, c customer) {
-	items := func() int { return len(mustValue(client.Collect(s.sdk.Notifications().ListInbox(ctx, c.name)))(s.t)) }
+	items := func() int {
+		return len(mustValue(client.Collect(s.sdk.Notifications().ListInbox(ctx, c.name, nil)))(s.t))
+	}
 	time.Sleep(notificationDelay)
 	s.expect("items before the resume", items(), 0)
 	mustValue(0, restore.ResumeDeliveries(ctx, s.sdk.Conn(), nil))(s.t)

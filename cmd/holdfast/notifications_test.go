@@ -47,6 +47,10 @@ func TestNotificationsOnCommandLine(t *testing.T) {
 	noError(t, json.Unmarshal([]byte(shell.Must(t, strings.Fields("notify send parcels -o json --where plan=pro"+variables)...)), &job))
 	expect("status "+job.ID, "completed 1 in_app 0 1 1", cli.ExitOK)
 	expect("inbox ann", "false Hello,Ann 2", cli.ExitOK)
+	expect("inbox ann --unread", "Hello,Ann", cli.ExitOK)
+	expect("item archive ann 1 2", "UNREAD 1", cli.ExitOK)
+	expect("recipients "+job.ID+" --outcome skipped", "ann sms skipped no_address", cli.ExitOK)
+	expect("resend "+job.ID+" --include-unknown", "RESENT 0", cli.ExitOK)
 	expect("log ann", "parcels sms skipped no_address", cli.ExitOK)
 	expect("template stats parcels", "in_app 1 0", cli.ExitOK)
 

@@ -28,16 +28,19 @@ type shop struct {
 	holdfast *client.Client
 	guard    *httpsession.Guard
 	url      string
-	requests atomic.Int64
+	// publicURL is where browsers reach Holdfast.
+	publicURL string
+	requests  atomic.Int64
 }
 
 func main() {
 	addr := flag.String("addr", "127.0.0.1:7400", "gRPC address of a node; the API key is in $HOLDFAST_API_KEY")
 	listen := flag.String("listen", "127.0.0.1:8080", "address of the shop")
+	publicURL := flag.String("public-url", "http://127.0.0.1:7480", "URL at which browsers reach Holdfast, for the inbox")
 	flag.Parse()
 
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt)
-	err := run(ctx, *addr, *listen)
+	err := run(ctx, *addr, *listen, *publicURL)
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "shop:", err)
@@ -45,7 +48,7 @@ func main() {
 	}
 }
 
-func run(ctx context.Context, addr, listen string) error {
+func run(ctx context.Context, addr, listen, publicURL string) error {
 	c, err := client.Dial(ctx, client.Config{Addrs: []string{addr}, APIKey: os.Getenv("HOLDFAST_API_KEY"), Timeout: 5 * time.Second})
 	if err != nil {
 		return err
@@ -65,7 +68,7 @@ func run(ctx context.Context, addr, listen string) error {
 		Optional: true, // anonymous visitors may browse
 		Insecure: true, // the example has no TLS
 	})
-	s := &shop{holdfast: c, guard: guard, url: "http://" + listener.Addr().String()}
+	s := &shop{holdfast: c, guard: guard, url: "http://" + listener.Addr().String(), publicURL: publicURL}
 	server := &http.Server{Handler: s.routes(), ReadHeaderTimeout: 10 * time.Second}
 	fmt.Println("the shop is at", s.url)
 
@@ -90,6 +93,8 @@ func (s *shop) routes() http.Handler {
 	mux.Handle("POST /logout", s.handle(s.logOut))
 	mux.Handle("POST /buy", s.handle(s.buy))
 	mux.Handle("GET /invoices/{id}", s.handle(s.invoice))
+	mux.Handle("GET /inbox.js", s.handle(serveInboxScript))
+	mux.Handle("POST /inbox/tickets", s.handle(s.inboxTickets))
 	limiter := httplimit.New(s.holdfast.Limits(), httplimit.ByIP, nil)
 	return limiter.Wrap(http.NewCrossOriginProtection().Handler(s.guard.Wrap(mux)))
 }

@@ -91,12 +91,13 @@ func (s *shop) runWorker(ctx context.Context) error {
 func (s *shop) fulfil(ctx context.Context, t *queues.Task, o order) error {
 	text := strings.NewReader(fmt.Sprintf("Invoice for %s\n\n%s: %d euros\n", o.User, o.Product, catalog()[o.Product]))
 	options := &files.UploadOptions{Name: "Invoice for " + o.Product, Owner: o.User, Key: "invoice-" + t.ID}
-	if _, err := s.holdfast.Files().Space(name).Upload(ctx, text, text.Size(), options); err != nil {
+	invoice, err := s.holdfast.Files().Space(name).Upload(ctx, text, text.Size(), options)
+	if err != nil {
 		return err
 	}
 
-	message := &notifications.SendOptions{Variables: map[string]any{"product": o.Product}, Key: "ordered-" + t.ID}
-	_, err := s.holdfast.Notifications().Send(ctx, "ordered", []string{o.User}, message)
+	message := &notifications.SendOptions{Variables: map[string]any{"product": o.Product, "invoice": invoice.ID}, Key: "ordered-" + t.ID}
+	_, err = s.holdfast.Notifications().Send(ctx, "ordered", []string{o.User}, message)
 	return err
 }
 

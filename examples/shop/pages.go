@@ -18,7 +18,6 @@ import (
 	"github.com/holdfastdb/holdfast/client/flags"
 	"github.com/holdfastdb/holdfast/client/kv"
 	"github.com/holdfastdb/holdfast/client/links"
-	"github.com/holdfastdb/holdfast/client/notifications"
 )
 
 //go:embed home.html
@@ -31,7 +30,6 @@ type homePage struct {
 	LastQuery    string
 	FreeShipping bool
 	Offers       []offer
-	Inbox        []*notifications.InboxItem
 	Invoices     []*files.File
 }
 
@@ -55,9 +53,6 @@ func (s *shop) home(w http.ResponseWriter, r *http.Request) (err error) {
 	}
 
 	if page.LastQuery, err = s.rememberSearch(ctx, page.User, page.Query); err != nil {
-		return err
-	}
-	if page.Inbox, err = client.Collect(s.holdfast.Notifications().ListInbox(ctx, page.User)); err != nil {
 		return err
 	}
 

@@ -49,7 +49,9 @@ func setUp(ctx context.Context, c *client.Client) error {
 
 	_, templateErr := c.Notifications().PutTemplate(ctx, "ordered", notifications.TemplateConfig{
 		Channels: []notifications.Channel{notifications.InApp},
-		Content:  []notifications.Content{{Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order."}},
+		Content: []notifications.Content{{
+			Language: "en", Title: "Your {{.product}} is on its way", Body: "Thank you for your order.", Link: "/invoices/{{.invoice}}",
+		}},
 	})
 
 	_, spaceErr := c.Files().ConfigureSpace(ctx, name, files.SpaceConfig{}, nil)

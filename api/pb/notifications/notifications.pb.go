@@ -66,7 +66,7 @@ func (*Accepted) Descriptor() ([]byte, []int) {
 type SendRequest struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
 	TemplateId string                 `protobuf:"bytes,1,opt,name=template_id,json=templateId,proto3" json:"template_id,omitempty"`
-	// Up to 100,000. Invalid ids are skipped and listed in the response.
+	// Up to 100,000, as long as the whole request fits in 4 MiB. Invalid ids are skipped and listed in the response.
 	UserIds []string `protobuf:"bytes,2,rep,name=user_ids,json=userIds,proto3" json:"user_ids,omitempty"`
 	// Up to 32 KiB as JSON. Every variable that the template needs must be present.
 	Variables *structpb.Struct `protobuf:"bytes,3,opt,name=variables,proto3" json:"variables,omitempty"`
@@ -1241,6 +1241,316 @@ func (x *ListOpenJobsResponse) GetNextPageToken() string {
 	return ""
 }
 
+type ListRecipientsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	JobId string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
+	// Only recipients who have a delivery with this outcome: "pending", "sent", "failed", "skipped" or "unknown", as in ChannelCounts.
+	Outcome string `protobuf:"bytes,2,opt,name=outcome,proto3" json:"outcome,omitempty"`
+	// Only deliveries on this channel.
+	Channel string `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
+	// The default is 100, the maximum 1000. With a filter, pages can be shorter or empty.
+	PageSize      uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListRecipientsRequest) Reset() {
+	*x = ListRecipientsRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListRecipientsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListRecipientsRequest) ProtoMessage() {}
+
+func (x *ListRecipientsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListRecipientsRequest.ProtoReflect.Descriptor instead.
+func (*ListRecipientsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ListRecipientsRequest) GetJobId() string {
+	if x != nil {
+		return x.JobId
+	}
+	return ""
+}
+
+func (x *ListRecipientsRequest) GetOutcome() string {
+	if x != nil {
+		return x.Outcome
+	}
+	return ""
+}
+
+func (x *ListRecipientsRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *ListRecipientsRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *ListRecipientsRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ListRecipientsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// In an arbitrary but stable order.
+	Recipients    []*JobRecipient `protobuf:"bytes,1,rep,name=recipients,proto3" json:"recipients,omitempty"`
+	NextPageToken string          `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListRecipientsResponse) Reset() {
+	*x = ListRecipientsResponse{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListRecipientsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListRecipientsResponse) ProtoMessage() {}
+
+func (x *ListRecipientsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListRecipientsResponse.ProtoReflect.Descriptor instead.
+func (*ListRecipientsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ListRecipientsResponse) GetRecipients() []*JobRecipient {
+	if x != nil {
+		return x.Recipients
+	}
+	return nil
+}
+
+func (x *ListRecipientsResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+type JobRecipient struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// The deliveries that match the request's outcome and channel.
+	Deliveries    []*LoggedDelivery `protobuf:"bytes,2,rep,name=deliveries,proto3" json:"deliveries,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *JobRecipient) Reset() {
+	*x = JobRecipient{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *JobRecipient) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*JobRecipient) ProtoMessage() {}
+
+func (x *JobRecipient) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use JobRecipient.ProtoReflect.Descriptor instead.
+func (*JobRecipient) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *JobRecipient) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *JobRecipient) GetDeliveries() []*LoggedDelivery {
+	if x != nil {
+		return x.Deliveries
+	}
+	return nil
+}
+
+type ResendRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	JobId string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
+	// Only deliveries on this channel.
+	Channel string `protobuf:"bytes,2,opt,name=channel,proto3" json:"channel,omitempty"`
+	// Also repeat the deliveries whose outcome is unknown. Their recipients may get the message twice.
+	IncludeUnknown bool `protobuf:"varint,3,opt,name=include_unknown,json=includeUnknown,proto3" json:"include_unknown,omitempty"`
+	// The next_page_token of the previous response.
+	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResendRequest) Reset() {
+	*x = ResendRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResendRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResendRequest) ProtoMessage() {}
+
+func (x *ResendRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResendRequest.ProtoReflect.Descriptor instead.
+func (*ResendRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *ResendRequest) GetJobId() string {
+	if x != nil {
+		return x.JobId
+	}
+	return ""
+}
+
+func (x *ResendRequest) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *ResendRequest) GetIncludeUnknown() bool {
+	if x != nil {
+		return x.IncludeUnknown
+	}
+	return false
+}
+
+func (x *ResendRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type ResendResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of recipients for whom this call has restarted a delivery.
+	Resent uint32 `protobuf:"varint,1,opt,name=resent,proto3" json:"resent,omitempty"`
+	// Set if the job is too large for one call. Repeat the request with it to continue.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResendResponse) Reset() {
+	*x = ResendResponse{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResendResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResendResponse) ProtoMessage() {}
+
+func (x *ResendResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResendResponse.ProtoReflect.Descriptor instead.
+func (*ResendResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *ResendResponse) GetResent() uint32 {
+	if x != nil {
+		return x.Resent
+	}
+	return 0
+}
+
+func (x *ResendResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
 type ReceiptRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	JobId  string                 `protobuf:"bytes,1,opt,name=job_id,json=jobId,proto3" json:"job_id,omitempty"`
@@ -1255,7 +1565,7 @@ type ReceiptRequest struct {
 
 func (x *ReceiptRequest) Reset() {
 	*x = ReceiptRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[15]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1267,7 +1577,7 @@ func (x *ReceiptRequest) String() string {
 func (*ReceiptRequest) ProtoMessage() {}
 
 func (x *ReceiptRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[15]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1280,7 +1590,7 @@ func (x *ReceiptRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReceiptRequest.ProtoReflect.Descriptor instead.
 func (*ReceiptRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ReceiptRequest) GetJobId() string {
@@ -1320,7 +1630,7 @@ type TemplateRequest struct {
 
 func (x *TemplateRequest) Reset() {
 	*x = TemplateRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[16]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1332,7 +1642,7 @@ func (x *TemplateRequest) String() string {
 func (*TemplateRequest) ProtoMessage() {}
 
 func (x *TemplateRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[16]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1345,7 +1655,7 @@ func (x *TemplateRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TemplateRequest.ProtoReflect.Descriptor instead.
 func (*TemplateRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *TemplateRequest) GetTemplateId() string {
@@ -1370,7 +1680,7 @@ type ListTemplatesRequest struct {
 
 func (x *ListTemplatesRequest) Reset() {
 	*x = ListTemplatesRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[17]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1382,7 +1692,7 @@ func (x *ListTemplatesRequest) String() string {
 func (*ListTemplatesRequest) ProtoMessage() {}
 
 func (x *ListTemplatesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[17]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1395,7 +1705,7 @@ func (x *ListTemplatesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTemplatesRequest.ProtoReflect.Descriptor instead.
 func (*ListTemplatesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *ListTemplatesRequest) GetCategory() string {
@@ -1436,7 +1746,7 @@ type ListTemplatesResponse struct {
 
 func (x *ListTemplatesResponse) Reset() {
 	*x = ListTemplatesResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[18]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1448,7 +1758,7 @@ func (x *ListTemplatesResponse) String() string {
 func (*ListTemplatesResponse) ProtoMessage() {}
 
 func (x *ListTemplatesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[18]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1461,7 +1771,7 @@ func (x *ListTemplatesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListTemplatesResponse.ProtoReflect.Descriptor instead.
 func (*ListTemplatesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListTemplatesResponse) GetTemplates() []*Template {
@@ -1489,7 +1799,7 @@ type TemplateStatsRequest struct {
 
 func (x *TemplateStatsRequest) Reset() {
 	*x = TemplateStatsRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[19]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1501,7 +1811,7 @@ func (x *TemplateStatsRequest) String() string {
 func (*TemplateStatsRequest) ProtoMessage() {}
 
 func (x *TemplateStatsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[19]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1514,7 +1824,7 @@ func (x *TemplateStatsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TemplateStatsRequest.ProtoReflect.Descriptor instead.
 func (*TemplateStatsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *TemplateStatsRequest) GetTemplateId() string {
@@ -1544,7 +1854,7 @@ type TemplateStats struct {
 
 func (x *TemplateStats) Reset() {
 	*x = TemplateStats{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[20]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1556,7 +1866,7 @@ func (x *TemplateStats) String() string {
 func (*TemplateStats) ProtoMessage() {}
 
 func (x *TemplateStats) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[20]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1569,7 +1879,7 @@ func (x *TemplateStats) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TemplateStats.ProtoReflect.Descriptor instead.
 func (*TemplateStats) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TemplateStats) GetDays() []*TemplateDay {
@@ -1606,7 +1916,7 @@ type TemplateDay struct {
 
 func (x *TemplateDay) Reset() {
 	*x = TemplateDay{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[21]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1618,7 +1928,7 @@ func (x *TemplateDay) String() string {
 func (*TemplateDay) ProtoMessage() {}
 
 func (x *TemplateDay) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[21]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1631,7 +1941,7 @@ func (x *TemplateDay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TemplateDay.ProtoReflect.Descriptor instead.
 func (*TemplateDay) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TemplateDay) GetDate() string {
@@ -1663,7 +1973,7 @@ type VariantCounts struct {
 
 func (x *VariantCounts) Reset() {
 	*x = VariantCounts{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[22]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1675,7 +1985,7 @@ func (x *VariantCounts) String() string {
 func (*VariantCounts) ProtoMessage() {}
 
 func (x *VariantCounts) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[22]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1688,7 +1998,7 @@ func (x *VariantCounts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use VariantCounts.ProtoReflect.Descriptor instead.
 func (*VariantCounts) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *VariantCounts) GetName() string {
@@ -1752,7 +2062,7 @@ type Recipient struct {
 
 func (x *Recipient) Reset() {
 	*x = Recipient{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[23]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1764,7 +2074,7 @@ func (x *Recipient) String() string {
 func (*Recipient) ProtoMessage() {}
 
 func (x *Recipient) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[23]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1777,7 +2087,7 @@ func (x *Recipient) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Recipient.ProtoReflect.Descriptor instead.
 func (*Recipient) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Recipient) GetUserId() string {
@@ -1852,7 +2162,7 @@ type RecipientRequest struct {
 
 func (x *RecipientRequest) Reset() {
 	*x = RecipientRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[24]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1864,7 +2174,7 @@ func (x *RecipientRequest) String() string {
 func (*RecipientRequest) ProtoMessage() {}
 
 func (x *RecipientRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[24]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1877,7 +2187,7 @@ func (x *RecipientRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientRequest.ProtoReflect.Descriptor instead.
 func (*RecipientRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RecipientRequest) GetUserId() string {
@@ -1907,7 +2217,7 @@ type PushDevice struct {
 
 func (x *PushDevice) Reset() {
 	*x = PushDevice{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[25]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1919,7 +2229,7 @@ func (x *PushDevice) String() string {
 func (*PushDevice) ProtoMessage() {}
 
 func (x *PushDevice) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[25]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1932,7 +2242,7 @@ func (x *PushDevice) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushDevice.ProtoReflect.Descriptor instead.
 func (*PushDevice) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *PushDevice) GetUserId() string {
@@ -1997,7 +2307,7 @@ type PushSubscription struct {
 
 func (x *PushSubscription) Reset() {
 	*x = PushSubscription{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[26]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2009,7 +2319,7 @@ func (x *PushSubscription) String() string {
 func (*PushSubscription) ProtoMessage() {}
 
 func (x *PushSubscription) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[26]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2022,7 +2332,7 @@ func (x *PushSubscription) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushSubscription.ProtoReflect.Descriptor instead.
 func (*PushSubscription) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *PushSubscription) GetEndpoint() string {
@@ -2056,7 +2366,7 @@ type PushKeys struct {
 
 func (x *PushKeys) Reset() {
 	*x = PushKeys{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[27]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2068,7 +2378,7 @@ func (x *PushKeys) String() string {
 func (*PushKeys) ProtoMessage() {}
 
 func (x *PushKeys) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[27]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2081,7 +2391,7 @@ func (x *PushKeys) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushKeys.ProtoReflect.Descriptor instead.
 func (*PushKeys) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *PushKeys) GetP256Dh() string {
@@ -2108,7 +2418,7 @@ type PushDeviceRequest struct {
 
 func (x *PushDeviceRequest) Reset() {
 	*x = PushDeviceRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[28]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2430,7 @@ func (x *PushDeviceRequest) String() string {
 func (*PushDeviceRequest) ProtoMessage() {}
 
 func (x *PushDeviceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[28]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2443,7 @@ func (x *PushDeviceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PushDeviceRequest.ProtoReflect.Descriptor instead.
 func (*PushDeviceRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *PushDeviceRequest) GetUserId() string {
@@ -2160,7 +2470,7 @@ type PutPreferencesRequest struct {
 
 func (x *PutPreferencesRequest) Reset() {
 	*x = PutPreferencesRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[29]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2172,7 +2482,7 @@ func (x *PutPreferencesRequest) String() string {
 func (*PutPreferencesRequest) ProtoMessage() {}
 
 func (x *PutPreferencesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[29]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2185,7 +2495,7 @@ func (x *PutPreferencesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutPreferencesRequest.ProtoReflect.Descriptor instead.
 func (*PutPreferencesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *PutPreferencesRequest) GetUserId() string {
@@ -2211,7 +2521,7 @@ type Preferences struct {
 
 func (x *Preferences) Reset() {
 	*x = Preferences{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[30]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2223,7 +2533,7 @@ func (x *Preferences) String() string {
 func (*Preferences) ProtoMessage() {}
 
 func (x *Preferences) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[30]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2236,7 +2546,7 @@ func (x *Preferences) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Preferences.ProtoReflect.Descriptor instead.
 func (*Preferences) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Preferences) GetPreferences() []*CategoryPreferences {
@@ -2256,7 +2566,7 @@ type CategoryPreferences struct {
 
 func (x *CategoryPreferences) Reset() {
 	*x = CategoryPreferences{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[31]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +2578,7 @@ func (x *CategoryPreferences) String() string {
 func (*CategoryPreferences) ProtoMessage() {}
 
 func (x *CategoryPreferences) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[31]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2281,7 +2591,7 @@ func (x *CategoryPreferences) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CategoryPreferences.ProtoReflect.Descriptor instead.
 func (*CategoryPreferences) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{31}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CategoryPreferences) GetCategory() string {
@@ -2310,7 +2620,7 @@ type ChannelPreference struct {
 
 func (x *ChannelPreference) Reset() {
 	*x = ChannelPreference{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[32]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2322,7 +2632,7 @@ func (x *ChannelPreference) String() string {
 func (*ChannelPreference) ProtoMessage() {}
 
 func (x *ChannelPreference) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[32]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2335,7 +2645,7 @@ func (x *ChannelPreference) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ChannelPreference.ProtoReflect.Descriptor instead.
 func (*ChannelPreference) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{32}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *ChannelPreference) GetChannel() string {
@@ -2371,7 +2681,7 @@ type RecipientPageRequest struct {
 
 func (x *RecipientPageRequest) Reset() {
 	*x = RecipientPageRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[33]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2383,7 +2693,7 @@ func (x *RecipientPageRequest) String() string {
 func (*RecipientPageRequest) ProtoMessage() {}
 
 func (x *RecipientPageRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[33]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2396,7 +2706,7 @@ func (x *RecipientPageRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RecipientPageRequest.ProtoReflect.Descriptor instead.
 func (*RecipientPageRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{33}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *RecipientPageRequest) GetUserId() string {
@@ -2430,7 +2740,7 @@ type NotificationLog struct {
 
 func (x *NotificationLog) Reset() {
 	*x = NotificationLog{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[34]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2442,7 +2752,7 @@ func (x *NotificationLog) String() string {
 func (*NotificationLog) ProtoMessage() {}
 
 func (x *NotificationLog) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[34]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2455,7 +2765,7 @@ func (x *NotificationLog) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NotificationLog.ProtoReflect.Descriptor instead.
 func (*NotificationLog) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{34}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *NotificationLog) GetNotifications() []*LoggedNotification {
@@ -2489,7 +2799,7 @@ type LoggedNotification struct {
 
 func (x *LoggedNotification) Reset() {
 	*x = LoggedNotification{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[35]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2501,7 +2811,7 @@ func (x *LoggedNotification) String() string {
 func (*LoggedNotification) ProtoMessage() {}
 
 func (x *LoggedNotification) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[35]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2514,7 +2824,7 @@ func (x *LoggedNotification) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedNotification.ProtoReflect.Descriptor instead.
 func (*LoggedNotification) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{35}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *LoggedNotification) GetJobId() string {
@@ -2595,7 +2905,7 @@ type LoggedDelivery struct {
 
 func (x *LoggedDelivery) Reset() {
 	*x = LoggedDelivery{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[36]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2607,7 +2917,7 @@ func (x *LoggedDelivery) String() string {
 func (*LoggedDelivery) ProtoMessage() {}
 
 func (x *LoggedDelivery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[36]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2620,7 +2930,7 @@ func (x *LoggedDelivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LoggedDelivery.ProtoReflect.Descriptor instead.
 func (*LoggedDelivery) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{36}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *LoggedDelivery) GetChannel() string {
@@ -2686,18 +2996,98 @@ func (x *LoggedDelivery) GetUpdatedAt() *timestamppb.Timestamp {
 	return nil
 }
 
+type GetInboxRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// The default is 100, the maximum 1000. Pages can be shorter or empty.
+	PageSize  uint32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	// Only the items that are not read.
+	Unread bool `protobuf:"varint,4,opt,name=unread,proto3" json:"unread,omitempty"`
+	// List the archive instead of the inbox.
+	Archived      bool `protobuf:"varint,5,opt,name=archived,proto3" json:"archived,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *GetInboxRequest) Reset() {
+	*x = GetInboxRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *GetInboxRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*GetInboxRequest) ProtoMessage() {}
+
+func (x *GetInboxRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use GetInboxRequest.ProtoReflect.Descriptor instead.
+func (*GetInboxRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
+}
+
+func (x *GetInboxRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *GetInboxRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *GetInboxRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+func (x *GetInboxRequest) GetUnread() bool {
+	if x != nil {
+		return x.Unread
+	}
+	return false
+}
+
+func (x *GetInboxRequest) GetArchived() bool {
+	if x != nil {
+		return x.Archived
+	}
+	return false
+}
+
 type Inbox struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Items         []*InboxItem           `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	Unread        uint32                 `protobuf:"varint,2,opt,name=unread,proto3" json:"unread,omitempty"`
-	NextPageToken string                 `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Items []*InboxItem           `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
+	// The number of items that are neither read nor archived, regardless of the request's filters.
+	Unread        uint32 `protobuf:"varint,2,opt,name=unread,proto3" json:"unread,omitempty"`
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Inbox) Reset() {
 	*x = Inbox{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[37]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2709,7 +3099,7 @@ func (x *Inbox) String() string {
 func (*Inbox) ProtoMessage() {}
 
 func (x *Inbox) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[37]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2722,7 +3112,7 @@ func (x *Inbox) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Inbox.ProtoReflect.Descriptor instead.
 func (*Inbox) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{37}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *Inbox) GetItems() []*InboxItem {
@@ -2753,6 +3143,7 @@ type InboxItem struct {
 	Title     string                 `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
 	Body      string                 `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	Read      bool                   `protobuf:"varint,5,opt,name=read,proto3" json:"read,omitempty"`
+	Archived  bool                   `protobuf:"varint,9,opt,name=archived,proto3" json:"archived,omitempty"`
 	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// What the item opens: a URL, a deep link or a path. It never has a scheme that runs code, such as javascript:.
 	Link string `protobuf:"bytes,10,opt,name=link,proto3" json:"link,omitempty"`
@@ -2764,7 +3155,7 @@ type InboxItem struct {
 
 func (x *InboxItem) Reset() {
 	*x = InboxItem{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[38]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2776,7 +3167,7 @@ func (x *InboxItem) String() string {
 func (*InboxItem) ProtoMessage() {}
 
 func (x *InboxItem) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[38]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2789,7 +3180,7 @@ func (x *InboxItem) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxItem.ProtoReflect.Descriptor instead.
 func (*InboxItem) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{38}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *InboxItem) GetId() string {
@@ -2823,6 +3214,13 @@ func (x *InboxItem) GetBody() string {
 func (x *InboxItem) GetRead() bool {
 	if x != nil {
 		return x.Read
+	}
+	return false
+}
+
+func (x *InboxItem) GetArchived() bool {
+	if x != nil {
+		return x.Archived
 	}
 	return false
 }
@@ -2862,7 +3260,7 @@ type MarkReadRequest struct {
 
 func (x *MarkReadRequest) Reset() {
 	*x = MarkReadRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[39]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2874,7 +3272,7 @@ func (x *MarkReadRequest) String() string {
 func (*MarkReadRequest) ProtoMessage() {}
 
 func (x *MarkReadRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[39]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2887,7 +3285,7 @@ func (x *MarkReadRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReadRequest.ProtoReflect.Descriptor instead.
 func (*MarkReadRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{39}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *MarkReadRequest) GetUserId() string {
@@ -2927,7 +3325,7 @@ type MarkReadResponse struct {
 
 func (x *MarkReadResponse) Reset() {
 	*x = MarkReadResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[40]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2939,7 +3337,7 @@ func (x *MarkReadResponse) String() string {
 func (*MarkReadResponse) ProtoMessage() {}
 
 func (x *MarkReadResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[40]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2952,7 +3350,7 @@ func (x *MarkReadResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkReadResponse.ProtoReflect.Descriptor instead.
 func (*MarkReadResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{40}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *MarkReadResponse) GetUnread() uint32 {
@@ -2962,10 +3360,116 @@ func (x *MarkReadResponse) GetUnread() uint32 {
 	return 0
 }
 
+type InboxItemsRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
+	// 1 to 1000 ids. Those of items that no longer exist are ignored, and malformed ones are skipped with a warning.
+	Ids []string `protobuf:"bytes,2,rep,name=ids,proto3" json:"ids,omitempty"`
+	// Internal: the errors of the ids that cannot be decoded, by index.
+	Unreadable    map[uint32]string `protobuf:"bytes,3,rep,name=unreadable,proto3" json:"unreadable,omitempty" protobuf_key:"varint,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InboxItemsRequest) Reset() {
+	*x = InboxItemsRequest{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InboxItemsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InboxItemsRequest) ProtoMessage() {}
+
+func (x *InboxItemsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InboxItemsRequest.ProtoReflect.Descriptor instead.
+func (*InboxItemsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
+}
+
+func (x *InboxItemsRequest) GetUserId() string {
+	if x != nil {
+		return x.UserId
+	}
+	return ""
+}
+
+func (x *InboxItemsRequest) GetIds() []string {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *InboxItemsRequest) GetUnreadable() map[uint32]string {
+	if x != nil {
+		return x.Unreadable
+	}
+	return nil
+}
+
+type InboxItemsResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Unread        uint32                 `protobuf:"varint,1,opt,name=unread,proto3" json:"unread,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InboxItemsResponse) Reset() {
+	*x = InboxItemsResponse{}
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InboxItemsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InboxItemsResponse) ProtoMessage() {}
+
+func (x *InboxItemsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InboxItemsResponse.ProtoReflect.Descriptor instead.
+func (*InboxItemsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *InboxItemsResponse) GetUnread() uint32 {
+	if x != nil {
+		return x.Unread
+	}
+	return 0
+}
+
 type InboxTicketRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	UserId string                 `protobuf:"bytes,1,opt,name=user_id,json=userId,proto3" json:"user_id,omitempty"`
-	// If true, the ticket can read and stream the inbox, but cannot mark items or record events. Use such a ticket in URLs.
+	// If true, the ticket can read the inbox and the preferences, but cannot change anything. Use such a ticket in URLs.
 	ReadOnly      bool `protobuf:"varint,2,opt,name=read_only,json=readOnly,proto3" json:"read_only,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2973,7 +3477,7 @@ type InboxTicketRequest struct {
 
 func (x *InboxTicketRequest) Reset() {
 	*x = InboxTicketRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2985,7 +3489,7 @@ func (x *InboxTicketRequest) String() string {
 func (*InboxTicketRequest) ProtoMessage() {}
 
 func (x *InboxTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[41]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2998,7 +3502,7 @@ func (x *InboxTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxTicketRequest.ProtoReflect.Descriptor instead.
 func (*InboxTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{41}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *InboxTicketRequest) GetUserId() string {
@@ -3028,7 +3532,7 @@ type InboxTicket struct {
 
 func (x *InboxTicket) Reset() {
 	*x = InboxTicket{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3040,7 +3544,7 @@ func (x *InboxTicket) String() string {
 func (*InboxTicket) ProtoMessage() {}
 
 func (x *InboxTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[42]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3053,7 +3557,7 @@ func (x *InboxTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxTicket.ProtoReflect.Descriptor instead.
 func (*InboxTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{42}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *InboxTicket) GetTicket() string {
@@ -3101,7 +3605,7 @@ type Suppression struct {
 
 func (x *Suppression) Reset() {
 	*x = Suppression{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3113,7 +3617,7 @@ func (x *Suppression) String() string {
 func (*Suppression) ProtoMessage() {}
 
 func (x *Suppression) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[43]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3126,7 +3630,7 @@ func (x *Suppression) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Suppression.ProtoReflect.Descriptor instead.
 func (*Suppression) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{43}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{51}
 }
 
 func (x *Suppression) GetAddress() string {
@@ -3186,7 +3690,7 @@ type ListSuppressionsRequest struct {
 
 func (x *ListSuppressionsRequest) Reset() {
 	*x = ListSuppressionsRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3198,7 +3702,7 @@ func (x *ListSuppressionsRequest) String() string {
 func (*ListSuppressionsRequest) ProtoMessage() {}
 
 func (x *ListSuppressionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[44]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3211,7 +3715,7 @@ func (x *ListSuppressionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSuppressionsRequest.ProtoReflect.Descriptor instead.
 func (*ListSuppressionsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{44}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{52}
 }
 
 func (x *ListSuppressionsRequest) GetAddress() string {
@@ -3253,7 +3757,7 @@ type ListSuppressionsResponse struct {
 
 func (x *ListSuppressionsResponse) Reset() {
 	*x = ListSuppressionsResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3265,7 +3769,7 @@ func (x *ListSuppressionsResponse) String() string {
 func (*ListSuppressionsResponse) ProtoMessage() {}
 
 func (x *ListSuppressionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[45]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3278,7 +3782,7 @@ func (x *ListSuppressionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListSuppressionsResponse.ProtoReflect.Descriptor instead.
 func (*ListSuppressionsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{45}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{53}
 }
 
 func (x *ListSuppressionsResponse) GetSuppressions() []*Suppression {
@@ -3309,7 +3813,7 @@ type ImportSuppressionsRequest struct {
 
 func (x *ImportSuppressionsRequest) Reset() {
 	*x = ImportSuppressionsRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3321,7 +3825,7 @@ func (x *ImportSuppressionsRequest) String() string {
 func (*ImportSuppressionsRequest) ProtoMessage() {}
 
 func (x *ImportSuppressionsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[46]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3334,7 +3838,7 @@ func (x *ImportSuppressionsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSuppressionsRequest.ProtoReflect.Descriptor instead.
 func (*ImportSuppressionsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{46}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *ImportSuppressionsRequest) GetSuppressions() []*Suppression {
@@ -3369,7 +3873,7 @@ type ImportSuppressionsResponse struct {
 
 func (x *ImportSuppressionsResponse) Reset() {
 	*x = ImportSuppressionsResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3381,7 +3885,7 @@ func (x *ImportSuppressionsResponse) String() string {
 func (*ImportSuppressionsResponse) ProtoMessage() {}
 
 func (x *ImportSuppressionsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[47]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3394,7 +3898,7 @@ func (x *ImportSuppressionsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ImportSuppressionsResponse.ProtoReflect.Descriptor instead.
 func (*ImportSuppressionsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{47}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *ImportSuppressionsResponse) GetImported() uint32 {
@@ -3424,7 +3928,7 @@ type RejectedSuppression struct {
 
 func (x *RejectedSuppression) Reset() {
 	*x = RejectedSuppression{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3436,7 +3940,7 @@ func (x *RejectedSuppression) String() string {
 func (*RejectedSuppression) ProtoMessage() {}
 
 func (x *RejectedSuppression) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[48]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3449,7 +3953,7 @@ func (x *RejectedSuppression) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RejectedSuppression.ProtoReflect.Descriptor instead.
 func (*RejectedSuppression) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{48}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *RejectedSuppression) GetIndex() uint32 {
@@ -3487,7 +3991,7 @@ type LiftSuppressionRequest struct {
 
 func (x *LiftSuppressionRequest) Reset() {
 	*x = LiftSuppressionRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3499,7 +4003,7 @@ func (x *LiftSuppressionRequest) String() string {
 func (*LiftSuppressionRequest) ProtoMessage() {}
 
 func (x *LiftSuppressionRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[49]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3512,7 +4016,7 @@ func (x *LiftSuppressionRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LiftSuppressionRequest.ProtoReflect.Descriptor instead.
 func (*LiftSuppressionRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{49}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *LiftSuppressionRequest) GetAddress() string {
@@ -3562,7 +4066,7 @@ type BounceReport struct {
 
 func (x *BounceReport) Reset() {
 	*x = BounceReport{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[58]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3574,7 +4078,7 @@ func (x *BounceReport) String() string {
 func (*BounceReport) ProtoMessage() {}
 
 func (x *BounceReport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[50]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[58]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3587,7 +4091,7 @@ func (x *BounceReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BounceReport.ProtoReflect.Descriptor instead.
 func (*BounceReport) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{58}
 }
 
 func (x *BounceReport) GetType() string {
@@ -3659,7 +4163,7 @@ type Provider struct {
 
 func (x *Provider) Reset() {
 	*x = Provider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[59]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3671,7 +4175,7 @@ func (x *Provider) String() string {
 func (*Provider) ProtoMessage() {}
 
 func (x *Provider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[51]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[59]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3684,7 +4188,7 @@ func (x *Provider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Provider.ProtoReflect.Descriptor instead.
 func (*Provider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{59}
 }
 
 func (x *Provider) GetName() string {
@@ -3765,7 +4269,7 @@ type ListProvidersRequest struct {
 
 func (x *ListProvidersRequest) Reset() {
 	*x = ListProvidersRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[60]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3777,7 +4281,7 @@ func (x *ListProvidersRequest) String() string {
 func (*ListProvidersRequest) ProtoMessage() {}
 
 func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[52]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[60]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3790,7 +4294,7 @@ func (x *ListProvidersRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersRequest.ProtoReflect.Descriptor instead.
 func (*ListProvidersRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{60}
 }
 
 type ListProvidersResponse struct {
@@ -3802,7 +4306,7 @@ type ListProvidersResponse struct {
 
 func (x *ListProvidersResponse) Reset() {
 	*x = ListProvidersResponse{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[61]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3814,7 +4318,7 @@ func (x *ListProvidersResponse) String() string {
 func (*ListProvidersResponse) ProtoMessage() {}
 
 func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[53]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[61]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3827,7 +4331,7 @@ func (x *ListProvidersResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListProvidersResponse.ProtoReflect.Descriptor instead.
 func (*ListProvidersResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{53}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{61}
 }
 
 func (x *ListProvidersResponse) GetProviders() []*Provider {
@@ -3846,7 +4350,7 @@ type ProviderRequest struct {
 
 func (x *ProviderRequest) Reset() {
 	*x = ProviderRequest{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[62]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3858,7 +4362,7 @@ func (x *ProviderRequest) String() string {
 func (*ProviderRequest) ProtoMessage() {}
 
 func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[54]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[62]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3871,7 +4375,7 @@ func (x *ProviderRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ProviderRequest.ProtoReflect.Descriptor instead.
 func (*ProviderRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{54}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{62}
 }
 
 func (x *ProviderRequest) GetName() string {
@@ -3896,7 +4400,7 @@ type StoredProvider struct {
 
 func (x *StoredProvider) Reset() {
 	*x = StoredProvider{}
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[63]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3908,7 +4412,7 @@ func (x *StoredProvider) String() string {
 func (*StoredProvider) ProtoMessage() {}
 
 func (x *StoredProvider) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[55]
+	mi := &file_holdfast_notifications_v1_notifications_proto_msgTypes[63]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3921,7 +4425,7 @@ func (x *StoredProvider) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredProvider.ProtoReflect.Descriptor instead.
 func (*StoredProvider) Descriptor() ([]byte, []int) {
-	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{55}
+	return file_holdfast_notifications_v1_notifications_proto_rawDescGZIP(), []int{63}
 }
 
 func (x *StoredProvider) GetProvider() *Provider {
@@ -4092,6 +4596,32 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"page_token\x18\x02 \x01(\tR\tpageToken\"x\n" +
 	"\x14ListOpenJobsResponse\x128\n" +
 	"\x04jobs\x18\x01 \x03(\v2$.holdfast.notifications.v1.JobStatusR\x04jobs\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\xb0\x01\n" +
+	"\x15ListRecipientsRequest\x12\x1b\n" +
+	"\x06job_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05jobId\x12\x1e\n" +
+	"\aoutcome\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\aoutcome\x12\x1e\n" +
+	"\achannel\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\achannel\x12\x1b\n" +
+	"\tpage_size\x18\x04 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\"\x89\x01\n" +
+	"\x16ListRecipientsResponse\x12G\n" +
+	"\n" +
+	"recipients\x18\x01 \x03(\v2'.holdfast.notifications.v1.JobRecipientR\n" +
+	"recipients\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"r\n" +
+	"\fJobRecipient\x12\x17\n" +
+	"\auser_id\x18\x01 \x01(\tR\x06userId\x12I\n" +
+	"\n" +
+	"deliveries\x18\x02 \x03(\v2).holdfast.notifications.v1.LoggedDeliveryR\n" +
+	"deliveries\"\x9a\x01\n" +
+	"\rResendRequest\x12\x1b\n" +
+	"\x06job_id\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05jobId\x12\x1e\n" +
+	"\achannel\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\achannel\x12-\n" +
+	"\x0finclude_unknown\x18\x03 \x01(\bB\x04\x88\xc3$\x01R\x0eincludeUnknown\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"P\n" +
+	"\x0eResendResponse\x12\x16\n" +
+	"\x06resent\x18\x01 \x01(\rR\x06resent\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x86\x01\n" +
 	"\x0eReceiptRequest\x12\x1b\n" +
 	"\x06job_id\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x05jobId\x12\x1d\n" +
@@ -4219,17 +4749,25 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"message_id\x18\f \x01(\tR\tmessageId\x121\n" +
 	"\x06due_at\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\x05dueAt\x129\n" +
 	"\n" +
-	"updated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"\x83\x01\n" +
+	"updated_at\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\tupdatedAt\"\xa0\x01\n" +
+	"\x0fGetInboxRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\rR\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\x12\x16\n" +
+	"\x06unread\x18\x04 \x01(\bR\x06unread\x12\x1a\n" +
+	"\barchived\x18\x05 \x01(\bR\barchived\"\x83\x01\n" +
 	"\x05Inbox\x12:\n" +
 	"\x05items\x18\x01 \x03(\v2$.holdfast.notifications.v1.InboxItemR\x05items\x12\x16\n" +
 	"\x06unread\x18\x02 \x01(\rR\x06unread\x12&\n" +
-	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xbc\x02\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xd8\x02\n" +
 	"\tInboxItem\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x15\n" +
 	"\x06job_id\x18\x02 \x01(\tR\x05jobId\x12\x14\n" +
 	"\x05title\x18\x03 \x01(\tR\x05title\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
-	"\x04read\x18\x05 \x01(\bR\x04read\x129\n" +
+	"\x04read\x18\x05 \x01(\bR\x04read\x12\x1a\n" +
+	"\barchived\x18\t \x01(\bR\barchived\x129\n" +
 	"\n" +
 	"created_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12\x12\n" +
 	"\x04link\x18\n" +
@@ -4249,6 +4787,17 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"*\n" +
 	"\x10MarkReadResponse\x12\x16\n" +
+	"\x06unread\x18\x01 \x01(\rR\x06unread\"\xe1\x01\n" +
+	"\x11InboxItemsRequest\x12\x1d\n" +
+	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12\x10\n" +
+	"\x03ids\x18\x02 \x03(\tR\x03ids\x12\\\n" +
+	"\n" +
+	"unreadable\x18\x03 \x03(\v2<.holdfast.notifications.v1.InboxItemsRequest.UnreadableEntryR\n" +
+	"unreadable\x1a=\n" +
+	"\x0fUnreadableEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\rR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\",\n" +
+	"\x12InboxItemsResponse\x12\x16\n" +
 	"\x06unread\x18\x01 \x01(\rR\x06unread\"V\n" +
 	"\x12InboxTicketRequest\x12\x1d\n" +
 	"\auser_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06userId\x12!\n" +
@@ -4327,14 +4876,16 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\bprovider\x18\x01 \x01(\v2#.holdfast.notifications.v1.ProviderR\bprovider\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x1a\n" +
-	"\bsequence\x18\x04 \x01(\x04R\bsequence2\x8d#\n" +
+	"\bsequence\x18\x04 \x01(\x04R\bsequence2\xb2)\n" +
 	"\rNotifications\x12~\n" +
 	"\x04Send\x12&.holdfast.notifications.v1.SendRequest\x1a'.holdfast.notifications.v1.SendResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/send\x12~\n" +
 	"\x04Bulk\x12&.holdfast.notifications.v1.BulkRequest\x1a'.holdfast.notifications.v1.BulkResponse\"%\x82\xd3\xe4\x93\x02\x1f:\x01*\"\x1a/api/v1/notifications/bulk\x12\xa1\x01\n" +
 	"\aPreview\x125.holdfast.notifications.v1.NotificationPreviewRequest\x1a..holdfast.notifications.v1.NotificationPreview\"/\x98\xc3$\x01\x82\xd3\xe4\x93\x02\":\x01*\"\x1d/api/v1/notifications/preview\x90\x02\x01\x12\x93\x01\n" +
 	"\x06Status\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/notifications/{job_id}/status\x90\x02\x01\x12\xa0\x01\n" +
 	"\x13CancelNotifications\x121.holdfast.notifications.v1.NotificationJobRequest\x1a$.holdfast.notifications.v1.JobStatus\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/cancel\x12\x95\x01\n" +
-	"\fListOpenJobs\x12..holdfast.notifications.v1.ListOpenJobsRequest\x1a/.holdfast.notifications.v1.ListOpenJobsResponse\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/notifications\x90\x02\x01\x12\x8f\x01\n" +
+	"\fListOpenJobs\x12..holdfast.notifications.v1.ListOpenJobsRequest\x1a/.holdfast.notifications.v1.ListOpenJobsResponse\"$\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x17\x12\x15/api/v1/notifications\x90\x02\x01\x12\xaf\x01\n" +
+	"\x0eListRecipients\x120.holdfast.notifications.v1.ListRecipientsRequest\x1a1.holdfast.notifications.v1.ListRecipientsResponse\"8\x98\xc3$\x01\x82\xd3\xe4\x93\x02+\x12)/api/v1/notifications/{job_id}/recipients\x90\x02\x01\x12\x93\x01\n" +
+	"\x06Resend\x12(.holdfast.notifications.v1.ResendRequest\x1a).holdfast.notifications.v1.ResendResponse\"4\x98\xc3$\x01\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/resend\x12\x8f\x01\n" +
 	"\vRecordEvent\x12).holdfast.notifications.v1.ReceiptRequest\x1a#.holdfast.notifications.v1.Accepted\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/notifications/{job_id}/events\x12\x83\x01\n" +
 	"\vPutTemplate\x12#.holdfast.notifications.v1.Template\x1a#.holdfast.notifications.v1.Template\"*\x82\xd3\xe4\x93\x02$:\x01*\x1a\x1f/api/v1/templates/{template_id}\x12\x8e\x01\n" +
 	"\vGetTemplate\x12*.holdfast.notifications.v1.TemplateRequest\x1a#.holdfast.notifications.v1.Template\".\x98\xc3$\x01\x82\xd3\xe4\x93\x02!\x12\x1f/api/v1/templates/{template_id}\x90\x02\x01\x12\x8a\x01\n" +
@@ -4350,9 +4901,12 @@ const file_holdfast_notifications_v1_notifications_proto_rawDesc = "" +
 	"\x0ePutPreferences\x120.holdfast.notifications.v1.PutPreferencesRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02(:\x01*\x1a#/api/v1/users/{user_id}/preferences\x12\x95\x01\n" +
 	"\x0eGetPreferences\x12+.holdfast.notifications.v1.RecipientRequest\x1a&.holdfast.notifications.v1.Preferences\".\x82\xd3\xe4\x93\x02%\x12#/api/v1/users/{user_id}/preferences\x90\x02\x01\x12\x94\x01\n" +
 	"\x03Log\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a*.holdfast.notifications.v1.NotificationLog\"0\x82\xd3\xe4\x93\x02'\x12%/api/v1/users/{user_id}/notifications\x90\x02\x01\x12\x88\x01\n" +
-	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x87\x01\n" +
-	"\bGetInbox\x12/.holdfast.notifications.v1.RecipientPageRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
-	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x98\x01\n" +
+	"\x05Erase\x12+.holdfast.notifications.v1.RecipientRequest\x1a#.holdfast.notifications.v1.Accepted\"-\x82\xd3\xe4\x93\x02'*%/api/v1/users/{user_id}/notifications\x12\x82\x01\n" +
+	"\bGetInbox\x12*.holdfast.notifications.v1.GetInboxRequest\x1a .holdfast.notifications.v1.Inbox\"(\x82\xd3\xe4\x93\x02\x1f\x12\x1d/api/v1/users/{user_id}/inbox\x90\x02\x01\x12\x92\x01\n" +
+	"\bMarkRead\x12*.holdfast.notifications.v1.MarkReadRequest\x1a+.holdfast.notifications.v1.MarkReadResponse\"-\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/users/{user_id}/inbox/read\x12\x9d\x01\n" +
+	"\fArchiveItems\x12,.holdfast.notifications.v1.InboxItemsRequest\x1a-.holdfast.notifications.v1.InboxItemsResponse\"0\x82\xd3\xe4\x93\x02*:\x01*\"%/api/v1/users/{user_id}/inbox/archive\x12\xa1\x01\n" +
+	"\x0eUnarchiveItems\x12,.holdfast.notifications.v1.InboxItemsRequest\x1a-.holdfast.notifications.v1.InboxItemsResponse\"2\x82\xd3\xe4\x93\x02,:\x01*\"'/api/v1/users/{user_id}/inbox/unarchive\x12\x9b\x01\n" +
+	"\vDeleteItems\x12,.holdfast.notifications.v1.InboxItemsRequest\x1a-.holdfast.notifications.v1.InboxItemsResponse\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/delete\x12\x98\x01\n" +
 	"\vIssueTicket\x12-.holdfast.notifications.v1.InboxTicketRequest\x1a&.holdfast.notifications.v1.InboxTicket\"2\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/users/{user_id}/inbox/ticket\x90\x02\x01\x12\xad\x01\n" +
 	"\x10ListSuppressions\x122.holdfast.notifications.v1.ListSuppressionsRequest\x1a3.holdfast.notifications.v1.ListSuppressionsResponse\"0\x98\xc3$\x01\x82\xd3\xe4\x93\x02#\x12!/api/v1/notification-suppressions\x90\x02\x01\x12\xaf\x01\n" +
 	"\x12ImportSuppressions\x124.holdfast.notifications.v1.ImportSuppressionsRequest\x1a5.holdfast.notifications.v1.ImportSuppressionsResponse\",\x82\xd3\xe4\x93\x02&:\x01*\"!/api/v1/notification-suppressions\x12\x9c\x01\n" +
@@ -4374,7 +4928,7 @@ func file_holdfast_notifications_v1_notifications_proto_rawDescGZIP() []byte {
 	return file_holdfast_notifications_v1_notifications_proto_rawDescData
 }
 
-var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 65)
+var file_holdfast_notifications_v1_notifications_proto_msgTypes = make([]protoimpl.MessageInfo, 74)
 var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*Accepted)(nil),                   // 0: holdfast.notifications.v1.Accepted
 	(*SendRequest)(nil),                // 1: holdfast.notifications.v1.SendRequest
@@ -4391,184 +4945,206 @@ var file_holdfast_notifications_v1_notifications_proto_goTypes = []any{
 	(*ChannelCounts)(nil),              // 12: holdfast.notifications.v1.ChannelCounts
 	(*ListOpenJobsRequest)(nil),        // 13: holdfast.notifications.v1.ListOpenJobsRequest
 	(*ListOpenJobsResponse)(nil),       // 14: holdfast.notifications.v1.ListOpenJobsResponse
-	(*ReceiptRequest)(nil),             // 15: holdfast.notifications.v1.ReceiptRequest
-	(*TemplateRequest)(nil),            // 16: holdfast.notifications.v1.TemplateRequest
-	(*ListTemplatesRequest)(nil),       // 17: holdfast.notifications.v1.ListTemplatesRequest
-	(*ListTemplatesResponse)(nil),      // 18: holdfast.notifications.v1.ListTemplatesResponse
-	(*TemplateStatsRequest)(nil),       // 19: holdfast.notifications.v1.TemplateStatsRequest
-	(*TemplateStats)(nil),              // 20: holdfast.notifications.v1.TemplateStats
-	(*TemplateDay)(nil),                // 21: holdfast.notifications.v1.TemplateDay
-	(*VariantCounts)(nil),              // 22: holdfast.notifications.v1.VariantCounts
-	(*Recipient)(nil),                  // 23: holdfast.notifications.v1.Recipient
-	(*RecipientRequest)(nil),           // 24: holdfast.notifications.v1.RecipientRequest
-	(*PushDevice)(nil),                 // 25: holdfast.notifications.v1.PushDevice
-	(*PushSubscription)(nil),           // 26: holdfast.notifications.v1.PushSubscription
-	(*PushKeys)(nil),                   // 27: holdfast.notifications.v1.PushKeys
-	(*PushDeviceRequest)(nil),          // 28: holdfast.notifications.v1.PushDeviceRequest
-	(*PutPreferencesRequest)(nil),      // 29: holdfast.notifications.v1.PutPreferencesRequest
-	(*Preferences)(nil),                // 30: holdfast.notifications.v1.Preferences
-	(*CategoryPreferences)(nil),        // 31: holdfast.notifications.v1.CategoryPreferences
-	(*ChannelPreference)(nil),          // 32: holdfast.notifications.v1.ChannelPreference
-	(*RecipientPageRequest)(nil),       // 33: holdfast.notifications.v1.RecipientPageRequest
-	(*NotificationLog)(nil),            // 34: holdfast.notifications.v1.NotificationLog
-	(*LoggedNotification)(nil),         // 35: holdfast.notifications.v1.LoggedNotification
-	(*LoggedDelivery)(nil),             // 36: holdfast.notifications.v1.LoggedDelivery
-	(*Inbox)(nil),                      // 37: holdfast.notifications.v1.Inbox
-	(*InboxItem)(nil),                  // 38: holdfast.notifications.v1.InboxItem
-	(*MarkReadRequest)(nil),            // 39: holdfast.notifications.v1.MarkReadRequest
-	(*MarkReadResponse)(nil),           // 40: holdfast.notifications.v1.MarkReadResponse
-	(*InboxTicketRequest)(nil),         // 41: holdfast.notifications.v1.InboxTicketRequest
-	(*InboxTicket)(nil),                // 42: holdfast.notifications.v1.InboxTicket
-	(*Suppression)(nil),                // 43: holdfast.notifications.v1.Suppression
-	(*ListSuppressionsRequest)(nil),    // 44: holdfast.notifications.v1.ListSuppressionsRequest
-	(*ListSuppressionsResponse)(nil),   // 45: holdfast.notifications.v1.ListSuppressionsResponse
-	(*ImportSuppressionsRequest)(nil),  // 46: holdfast.notifications.v1.ImportSuppressionsRequest
-	(*ImportSuppressionsResponse)(nil), // 47: holdfast.notifications.v1.ImportSuppressionsResponse
-	(*RejectedSuppression)(nil),        // 48: holdfast.notifications.v1.RejectedSuppression
-	(*LiftSuppressionRequest)(nil),     // 49: holdfast.notifications.v1.LiftSuppressionRequest
-	(*BounceReport)(nil),               // 50: holdfast.notifications.v1.BounceReport
-	(*Provider)(nil),                   // 51: holdfast.notifications.v1.Provider
-	(*ListProvidersRequest)(nil),       // 52: holdfast.notifications.v1.ListProvidersRequest
-	(*ListProvidersResponse)(nil),      // 53: holdfast.notifications.v1.ListProvidersResponse
-	(*ProviderRequest)(nil),            // 54: holdfast.notifications.v1.ProviderRequest
-	(*StoredProvider)(nil),             // 55: holdfast.notifications.v1.StoredProvider
-	nil,                                // 56: holdfast.notifications.v1.SendRequest.UnreadableEntry
-	nil,                                // 57: holdfast.notifications.v1.UserSegment.CriteriaEntry
-	nil,                                // 58: holdfast.notifications.v1.UserSegment.UnreadableEntry
-	nil,                                // 59: holdfast.notifications.v1.PreviewDelivery.DataEntry
-	nil,                                // 60: holdfast.notifications.v1.PreviewDelivery.HeadersEntry
-	nil,                                // 61: holdfast.notifications.v1.Recipient.AttributesEntry
-	nil,                                // 62: holdfast.notifications.v1.InboxItem.DataEntry
-	nil,                                // 63: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	nil,                                // 64: holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
-	(*structpb.Struct)(nil),            // 65: google.protobuf.Struct
-	(*timestamppb.Timestamp)(nil),      // 66: google.protobuf.Timestamp
-	(*Template)(nil),                   // 67: holdfast.notifications.v1.Template
-	(*Preference)(nil),                 // 68: holdfast.notifications.v1.Preference
-	(*PreferenceSettings)(nil),         // 69: holdfast.notifications.v1.PreferenceSettings
-	(*webhooks.DeliveryStatus)(nil),    // 70: holdfast.webhooks.v1.DeliveryStatus
-	(*structpb.ListValue)(nil),         // 71: google.protobuf.ListValue
+	(*ListRecipientsRequest)(nil),      // 15: holdfast.notifications.v1.ListRecipientsRequest
+	(*ListRecipientsResponse)(nil),     // 16: holdfast.notifications.v1.ListRecipientsResponse
+	(*JobRecipient)(nil),               // 17: holdfast.notifications.v1.JobRecipient
+	(*ResendRequest)(nil),              // 18: holdfast.notifications.v1.ResendRequest
+	(*ResendResponse)(nil),             // 19: holdfast.notifications.v1.ResendResponse
+	(*ReceiptRequest)(nil),             // 20: holdfast.notifications.v1.ReceiptRequest
+	(*TemplateRequest)(nil),            // 21: holdfast.notifications.v1.TemplateRequest
+	(*ListTemplatesRequest)(nil),       // 22: holdfast.notifications.v1.ListTemplatesRequest
+	(*ListTemplatesResponse)(nil),      // 23: holdfast.notifications.v1.ListTemplatesResponse
+	(*TemplateStatsRequest)(nil),       // 24: holdfast.notifications.v1.TemplateStatsRequest
+	(*TemplateStats)(nil),              // 25: holdfast.notifications.v1.TemplateStats
+	(*TemplateDay)(nil),                // 26: holdfast.notifications.v1.TemplateDay
+	(*VariantCounts)(nil),              // 27: holdfast.notifications.v1.VariantCounts
+	(*Recipient)(nil),                  // 28: holdfast.notifications.v1.Recipient
+	(*RecipientRequest)(nil),           // 29: holdfast.notifications.v1.RecipientRequest
+	(*PushDevice)(nil),                 // 30: holdfast.notifications.v1.PushDevice
+	(*PushSubscription)(nil),           // 31: holdfast.notifications.v1.PushSubscription
+	(*PushKeys)(nil),                   // 32: holdfast.notifications.v1.PushKeys
+	(*PushDeviceRequest)(nil),          // 33: holdfast.notifications.v1.PushDeviceRequest
+	(*PutPreferencesRequest)(nil),      // 34: holdfast.notifications.v1.PutPreferencesRequest
+	(*Preferences)(nil),                // 35: holdfast.notifications.v1.Preferences
+	(*CategoryPreferences)(nil),        // 36: holdfast.notifications.v1.CategoryPreferences
+	(*ChannelPreference)(nil),          // 37: holdfast.notifications.v1.ChannelPreference
+	(*RecipientPageRequest)(nil),       // 38: holdfast.notifications.v1.RecipientPageRequest
+	(*NotificationLog)(nil),            // 39: holdfast.notifications.v1.NotificationLog
+	(*LoggedNotification)(nil),         // 40: holdfast.notifications.v1.LoggedNotification
+	(*LoggedDelivery)(nil),             // 41: holdfast.notifications.v1.LoggedDelivery
+	(*GetInboxRequest)(nil),            // 42: holdfast.notifications.v1.GetInboxRequest
+	(*Inbox)(nil),                      // 43: holdfast.notifications.v1.Inbox
+	(*InboxItem)(nil),                  // 44: holdfast.notifications.v1.InboxItem
+	(*MarkReadRequest)(nil),            // 45: holdfast.notifications.v1.MarkReadRequest
+	(*MarkReadResponse)(nil),           // 46: holdfast.notifications.v1.MarkReadResponse
+	(*InboxItemsRequest)(nil),          // 47: holdfast.notifications.v1.InboxItemsRequest
+	(*InboxItemsResponse)(nil),         // 48: holdfast.notifications.v1.InboxItemsResponse
+	(*InboxTicketRequest)(nil),         // 49: holdfast.notifications.v1.InboxTicketRequest
+	(*InboxTicket)(nil),                // 50: holdfast.notifications.v1.InboxTicket
+	(*Suppression)(nil),                // 51: holdfast.notifications.v1.Suppression
+	(*ListSuppressionsRequest)(nil),    // 52: holdfast.notifications.v1.ListSuppressionsRequest
+	(*ListSuppressionsResponse)(nil),   // 53: holdfast.notifications.v1.ListSuppressionsResponse
+	(*ImportSuppressionsRequest)(nil),  // 54: holdfast.notifications.v1.ImportSuppressionsRequest
+	(*ImportSuppressionsResponse)(nil), // 55: holdfast.notifications.v1.ImportSuppressionsResponse
+	(*RejectedSuppression)(nil),        // 56: holdfast.notifications.v1.RejectedSuppression
+	(*LiftSuppressionRequest)(nil),     // 57: holdfast.notifications.v1.LiftSuppressionRequest
+	(*BounceReport)(nil),               // 58: holdfast.notifications.v1.BounceReport
+	(*Provider)(nil),                   // 59: holdfast.notifications.v1.Provider
+	(*ListProvidersRequest)(nil),       // 60: holdfast.notifications.v1.ListProvidersRequest
+	(*ListProvidersResponse)(nil),      // 61: holdfast.notifications.v1.ListProvidersResponse
+	(*ProviderRequest)(nil),            // 62: holdfast.notifications.v1.ProviderRequest
+	(*StoredProvider)(nil),             // 63: holdfast.notifications.v1.StoredProvider
+	nil,                                // 64: holdfast.notifications.v1.SendRequest.UnreadableEntry
+	nil,                                // 65: holdfast.notifications.v1.UserSegment.CriteriaEntry
+	nil,                                // 66: holdfast.notifications.v1.UserSegment.UnreadableEntry
+	nil,                                // 67: holdfast.notifications.v1.PreviewDelivery.DataEntry
+	nil,                                // 68: holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	nil,                                // 69: holdfast.notifications.v1.Recipient.AttributesEntry
+	nil,                                // 70: holdfast.notifications.v1.InboxItem.DataEntry
+	nil,                                // 71: holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	nil,                                // 72: holdfast.notifications.v1.InboxItemsRequest.UnreadableEntry
+	nil,                                // 73: holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
+	(*structpb.Struct)(nil),            // 74: google.protobuf.Struct
+	(*timestamppb.Timestamp)(nil),      // 75: google.protobuf.Timestamp
+	(*Template)(nil),                   // 76: holdfast.notifications.v1.Template
+	(*Preference)(nil),                 // 77: holdfast.notifications.v1.Preference
+	(*PreferenceSettings)(nil),         // 78: holdfast.notifications.v1.PreferenceSettings
+	(*webhooks.DeliveryStatus)(nil),    // 79: holdfast.webhooks.v1.DeliveryStatus
+	(*structpb.ListValue)(nil),         // 80: google.protobuf.ListValue
 }
 var file_holdfast_notifications_v1_notifications_proto_depIdxs = []int32{
-	65, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
-	66, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	56, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
-	66, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
+	74, // 0: holdfast.notifications.v1.SendRequest.variables:type_name -> google.protobuf.Struct
+	75, // 1: holdfast.notifications.v1.SendRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	64, // 2: holdfast.notifications.v1.SendRequest.unreadable:type_name -> holdfast.notifications.v1.SendRequest.UnreadableEntry
+	75, // 3: holdfast.notifications.v1.SendResponse.estimated_delivery:type_name -> google.protobuf.Timestamp
 	3,  // 4: holdfast.notifications.v1.SendResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
 	5,  // 5: holdfast.notifications.v1.BulkRequest.user_segment:type_name -> holdfast.notifications.v1.UserSegment
-	65, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
-	66, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
-	57, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
-	58, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
+	74, // 6: holdfast.notifications.v1.BulkRequest.variables:type_name -> google.protobuf.Struct
+	75, // 7: holdfast.notifications.v1.BulkRequest.scheduled_at:type_name -> google.protobuf.Timestamp
+	65, // 8: holdfast.notifications.v1.UserSegment.criteria:type_name -> holdfast.notifications.v1.UserSegment.CriteriaEntry
+	66, // 9: holdfast.notifications.v1.UserSegment.unreadable:type_name -> holdfast.notifications.v1.UserSegment.UnreadableEntry
 	3,  // 10: holdfast.notifications.v1.BulkResponse.rejected:type_name -> holdfast.notifications.v1.RejectedUser
-	65, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
-	66, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
+	74, // 11: holdfast.notifications.v1.NotificationPreviewRequest.variables:type_name -> google.protobuf.Struct
+	75, // 12: holdfast.notifications.v1.NotificationPreviewRequest.at:type_name -> google.protobuf.Timestamp
 	9,  // 13: holdfast.notifications.v1.NotificationPreview.deliveries:type_name -> holdfast.notifications.v1.PreviewDelivery
-	66, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
-	59, // 15: holdfast.notifications.v1.PreviewDelivery.data:type_name -> holdfast.notifications.v1.PreviewDelivery.DataEntry
-	60, // 16: holdfast.notifications.v1.PreviewDelivery.headers:type_name -> holdfast.notifications.v1.PreviewDelivery.HeadersEntry
+	75, // 14: holdfast.notifications.v1.PreviewDelivery.due_at:type_name -> google.protobuf.Timestamp
+	67, // 15: holdfast.notifications.v1.PreviewDelivery.data:type_name -> holdfast.notifications.v1.PreviewDelivery.DataEntry
+	68, // 16: holdfast.notifications.v1.PreviewDelivery.headers:type_name -> holdfast.notifications.v1.PreviewDelivery.HeadersEntry
 	12, // 17: holdfast.notifications.v1.JobStatus.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	66, // 18: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
-	66, // 19: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
-	65, // 20: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
+	75, // 18: holdfast.notifications.v1.JobStatus.created_at:type_name -> google.protobuf.Timestamp
+	75, // 19: holdfast.notifications.v1.JobStatus.next_run_at:type_name -> google.protobuf.Timestamp
+	74, // 20: holdfast.notifications.v1.JobStatus.variables:type_name -> google.protobuf.Struct
 	11, // 21: holdfast.notifications.v1.ListOpenJobsResponse.jobs:type_name -> holdfast.notifications.v1.JobStatus
-	67, // 22: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
-	21, // 23: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
-	22, // 24: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
-	12, // 25: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
-	61, // 26: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
-	25, // 27: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
-	26, // 28: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
-	27, // 29: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
-	68, // 30: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
-	31, // 31: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
-	32, // 32: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
-	69, // 33: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
-	35, // 34: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
-	36, // 35: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
-	66, // 36: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
-	65, // 37: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
-	66, // 38: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
-	66, // 39: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
-	38, // 40: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
-	66, // 41: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
-	62, // 42: holdfast.notifications.v1.InboxItem.data:type_name -> holdfast.notifications.v1.InboxItem.DataEntry
-	63, // 43: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
-	66, // 44: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
-	66, // 45: holdfast.notifications.v1.Suppression.created_at:type_name -> google.protobuf.Timestamp
-	43, // 46: holdfast.notifications.v1.ListSuppressionsResponse.suppressions:type_name -> holdfast.notifications.v1.Suppression
-	43, // 47: holdfast.notifications.v1.ImportSuppressionsRequest.suppressions:type_name -> holdfast.notifications.v1.Suppression
-	64, // 48: holdfast.notifications.v1.ImportSuppressionsRequest.unreadable:type_name -> holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
-	48, // 49: holdfast.notifications.v1.ImportSuppressionsResponse.rejected:type_name -> holdfast.notifications.v1.RejectedSuppression
-	70, // 50: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
-	51, // 51: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
-	51, // 52: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
-	71, // 53: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
-	1,  // 54: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
-	4,  // 55: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
-	7,  // 56: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
-	10, // 57: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	10, // 58: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
-	13, // 59: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
-	15, // 60: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
-	67, // 61: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
-	16, // 62: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	16, // 63: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
-	17, // 64: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
-	19, // 65: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
-	23, // 66: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
-	24, // 67: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
-	25, // 68: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
-	28, // 69: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
-	29, // 70: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
-	24, // 71: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 72: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	24, // 73: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
-	33, // 74: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.RecipientPageRequest
-	39, // 75: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
-	41, // 76: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
-	44, // 77: holdfast.notifications.v1.Notifications.ListSuppressions:input_type -> holdfast.notifications.v1.ListSuppressionsRequest
-	46, // 78: holdfast.notifications.v1.Notifications.ImportSuppressions:input_type -> holdfast.notifications.v1.ImportSuppressionsRequest
-	49, // 79: holdfast.notifications.v1.Notifications.LiftSuppression:input_type -> holdfast.notifications.v1.LiftSuppressionRequest
-	50, // 80: holdfast.notifications.v1.Notifications.ReportBounce:input_type -> holdfast.notifications.v1.BounceReport
-	51, // 81: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
-	52, // 82: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
-	54, // 83: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
-	2,  // 84: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
-	6,  // 85: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
-	8,  // 86: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
-	11, // 87: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
-	11, // 88: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
-	14, // 89: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
-	0,  // 90: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
-	67, // 91: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
-	67, // 92: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
-	0,  // 93: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
-	18, // 94: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
-	20, // 95: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
-	23, // 96: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
-	23, // 97: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
-	0,  // 98: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
-	0,  // 99: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
-	30, // 100: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
-	30, // 101: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
-	34, // 102: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
-	0,  // 103: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
-	37, // 104: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
-	40, // 105: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
-	42, // 106: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
-	45, // 107: holdfast.notifications.v1.Notifications.ListSuppressions:output_type -> holdfast.notifications.v1.ListSuppressionsResponse
-	47, // 108: holdfast.notifications.v1.Notifications.ImportSuppressions:output_type -> holdfast.notifications.v1.ImportSuppressionsResponse
-	0,  // 109: holdfast.notifications.v1.Notifications.LiftSuppression:output_type -> holdfast.notifications.v1.Accepted
-	43, // 110: holdfast.notifications.v1.Notifications.ReportBounce:output_type -> holdfast.notifications.v1.Suppression
-	51, // 111: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
-	53, // 112: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
-	0,  // 113: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
-	84, // [84:114] is the sub-list for method output_type
-	54, // [54:84] is the sub-list for method input_type
-	54, // [54:54] is the sub-list for extension type_name
-	54, // [54:54] is the sub-list for extension extendee
-	0,  // [0:54] is the sub-list for field type_name
+	17, // 22: holdfast.notifications.v1.ListRecipientsResponse.recipients:type_name -> holdfast.notifications.v1.JobRecipient
+	41, // 23: holdfast.notifications.v1.JobRecipient.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
+	76, // 24: holdfast.notifications.v1.ListTemplatesResponse.templates:type_name -> holdfast.notifications.v1.Template
+	26, // 25: holdfast.notifications.v1.TemplateStats.days:type_name -> holdfast.notifications.v1.TemplateDay
+	27, // 26: holdfast.notifications.v1.TemplateStats.variants:type_name -> holdfast.notifications.v1.VariantCounts
+	12, // 27: holdfast.notifications.v1.TemplateDay.deliveries:type_name -> holdfast.notifications.v1.ChannelCounts
+	69, // 28: holdfast.notifications.v1.Recipient.attributes:type_name -> holdfast.notifications.v1.Recipient.AttributesEntry
+	30, // 29: holdfast.notifications.v1.Recipient.devices:type_name -> holdfast.notifications.v1.PushDevice
+	31, // 30: holdfast.notifications.v1.PushDevice.subscription:type_name -> holdfast.notifications.v1.PushSubscription
+	32, // 31: holdfast.notifications.v1.PushSubscription.keys:type_name -> holdfast.notifications.v1.PushKeys
+	77, // 32: holdfast.notifications.v1.PutPreferencesRequest.preferences:type_name -> holdfast.notifications.v1.Preference
+	36, // 33: holdfast.notifications.v1.Preferences.preferences:type_name -> holdfast.notifications.v1.CategoryPreferences
+	37, // 34: holdfast.notifications.v1.CategoryPreferences.channels:type_name -> holdfast.notifications.v1.ChannelPreference
+	78, // 35: holdfast.notifications.v1.ChannelPreference.settings:type_name -> holdfast.notifications.v1.PreferenceSettings
+	40, // 36: holdfast.notifications.v1.NotificationLog.notifications:type_name -> holdfast.notifications.v1.LoggedNotification
+	41, // 37: holdfast.notifications.v1.LoggedNotification.deliveries:type_name -> holdfast.notifications.v1.LoggedDelivery
+	75, // 38: holdfast.notifications.v1.LoggedNotification.created_at:type_name -> google.protobuf.Timestamp
+	74, // 39: holdfast.notifications.v1.LoggedNotification.variables:type_name -> google.protobuf.Struct
+	75, // 40: holdfast.notifications.v1.LoggedDelivery.due_at:type_name -> google.protobuf.Timestamp
+	75, // 41: holdfast.notifications.v1.LoggedDelivery.updated_at:type_name -> google.protobuf.Timestamp
+	44, // 42: holdfast.notifications.v1.Inbox.items:type_name -> holdfast.notifications.v1.InboxItem
+	75, // 43: holdfast.notifications.v1.InboxItem.created_at:type_name -> google.protobuf.Timestamp
+	70, // 44: holdfast.notifications.v1.InboxItem.data:type_name -> holdfast.notifications.v1.InboxItem.DataEntry
+	71, // 45: holdfast.notifications.v1.MarkReadRequest.unreadable:type_name -> holdfast.notifications.v1.MarkReadRequest.UnreadableEntry
+	72, // 46: holdfast.notifications.v1.InboxItemsRequest.unreadable:type_name -> holdfast.notifications.v1.InboxItemsRequest.UnreadableEntry
+	75, // 47: holdfast.notifications.v1.InboxTicket.expires_at:type_name -> google.protobuf.Timestamp
+	75, // 48: holdfast.notifications.v1.Suppression.created_at:type_name -> google.protobuf.Timestamp
+	51, // 49: holdfast.notifications.v1.ListSuppressionsResponse.suppressions:type_name -> holdfast.notifications.v1.Suppression
+	51, // 50: holdfast.notifications.v1.ImportSuppressionsRequest.suppressions:type_name -> holdfast.notifications.v1.Suppression
+	73, // 51: holdfast.notifications.v1.ImportSuppressionsRequest.unreadable:type_name -> holdfast.notifications.v1.ImportSuppressionsRequest.UnreadableEntry
+	56, // 52: holdfast.notifications.v1.ImportSuppressionsResponse.rejected:type_name -> holdfast.notifications.v1.RejectedSuppression
+	79, // 53: holdfast.notifications.v1.Provider.delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	59, // 54: holdfast.notifications.v1.ListProvidersResponse.providers:type_name -> holdfast.notifications.v1.Provider
+	59, // 55: holdfast.notifications.v1.StoredProvider.provider:type_name -> holdfast.notifications.v1.Provider
+	80, // 56: holdfast.notifications.v1.UserSegment.CriteriaEntry.value:type_name -> google.protobuf.ListValue
+	1,  // 57: holdfast.notifications.v1.Notifications.Send:input_type -> holdfast.notifications.v1.SendRequest
+	4,  // 58: holdfast.notifications.v1.Notifications.Bulk:input_type -> holdfast.notifications.v1.BulkRequest
+	7,  // 59: holdfast.notifications.v1.Notifications.Preview:input_type -> holdfast.notifications.v1.NotificationPreviewRequest
+	10, // 60: holdfast.notifications.v1.Notifications.Status:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	10, // 61: holdfast.notifications.v1.Notifications.CancelNotifications:input_type -> holdfast.notifications.v1.NotificationJobRequest
+	13, // 62: holdfast.notifications.v1.Notifications.ListOpenJobs:input_type -> holdfast.notifications.v1.ListOpenJobsRequest
+	15, // 63: holdfast.notifications.v1.Notifications.ListRecipients:input_type -> holdfast.notifications.v1.ListRecipientsRequest
+	18, // 64: holdfast.notifications.v1.Notifications.Resend:input_type -> holdfast.notifications.v1.ResendRequest
+	20, // 65: holdfast.notifications.v1.Notifications.RecordEvent:input_type -> holdfast.notifications.v1.ReceiptRequest
+	76, // 66: holdfast.notifications.v1.Notifications.PutTemplate:input_type -> holdfast.notifications.v1.Template
+	21, // 67: holdfast.notifications.v1.Notifications.GetTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	21, // 68: holdfast.notifications.v1.Notifications.DeleteTemplate:input_type -> holdfast.notifications.v1.TemplateRequest
+	22, // 69: holdfast.notifications.v1.Notifications.ListTemplates:input_type -> holdfast.notifications.v1.ListTemplatesRequest
+	24, // 70: holdfast.notifications.v1.Notifications.Stats:input_type -> holdfast.notifications.v1.TemplateStatsRequest
+	28, // 71: holdfast.notifications.v1.Notifications.PutProfile:input_type -> holdfast.notifications.v1.Recipient
+	29, // 72: holdfast.notifications.v1.Notifications.GetProfile:input_type -> holdfast.notifications.v1.RecipientRequest
+	30, // 73: holdfast.notifications.v1.Notifications.PutDevice:input_type -> holdfast.notifications.v1.PushDevice
+	33, // 74: holdfast.notifications.v1.Notifications.DeleteDevice:input_type -> holdfast.notifications.v1.PushDeviceRequest
+	34, // 75: holdfast.notifications.v1.Notifications.PutPreferences:input_type -> holdfast.notifications.v1.PutPreferencesRequest
+	29, // 76: holdfast.notifications.v1.Notifications.GetPreferences:input_type -> holdfast.notifications.v1.RecipientRequest
+	38, // 77: holdfast.notifications.v1.Notifications.Log:input_type -> holdfast.notifications.v1.RecipientPageRequest
+	29, // 78: holdfast.notifications.v1.Notifications.Erase:input_type -> holdfast.notifications.v1.RecipientRequest
+	42, // 79: holdfast.notifications.v1.Notifications.GetInbox:input_type -> holdfast.notifications.v1.GetInboxRequest
+	45, // 80: holdfast.notifications.v1.Notifications.MarkRead:input_type -> holdfast.notifications.v1.MarkReadRequest
+	47, // 81: holdfast.notifications.v1.Notifications.ArchiveItems:input_type -> holdfast.notifications.v1.InboxItemsRequest
+	47, // 82: holdfast.notifications.v1.Notifications.UnarchiveItems:input_type -> holdfast.notifications.v1.InboxItemsRequest
+	47, // 83: holdfast.notifications.v1.Notifications.DeleteItems:input_type -> holdfast.notifications.v1.InboxItemsRequest
+	49, // 84: holdfast.notifications.v1.Notifications.IssueTicket:input_type -> holdfast.notifications.v1.InboxTicketRequest
+	52, // 85: holdfast.notifications.v1.Notifications.ListSuppressions:input_type -> holdfast.notifications.v1.ListSuppressionsRequest
+	54, // 86: holdfast.notifications.v1.Notifications.ImportSuppressions:input_type -> holdfast.notifications.v1.ImportSuppressionsRequest
+	57, // 87: holdfast.notifications.v1.Notifications.LiftSuppression:input_type -> holdfast.notifications.v1.LiftSuppressionRequest
+	58, // 88: holdfast.notifications.v1.Notifications.ReportBounce:input_type -> holdfast.notifications.v1.BounceReport
+	59, // 89: holdfast.notifications.v1.Notifications.PutProvider:input_type -> holdfast.notifications.v1.Provider
+	60, // 90: holdfast.notifications.v1.Notifications.ListProviders:input_type -> holdfast.notifications.v1.ListProvidersRequest
+	62, // 91: holdfast.notifications.v1.Notifications.DeleteProvider:input_type -> holdfast.notifications.v1.ProviderRequest
+	2,  // 92: holdfast.notifications.v1.Notifications.Send:output_type -> holdfast.notifications.v1.SendResponse
+	6,  // 93: holdfast.notifications.v1.Notifications.Bulk:output_type -> holdfast.notifications.v1.BulkResponse
+	8,  // 94: holdfast.notifications.v1.Notifications.Preview:output_type -> holdfast.notifications.v1.NotificationPreview
+	11, // 95: holdfast.notifications.v1.Notifications.Status:output_type -> holdfast.notifications.v1.JobStatus
+	11, // 96: holdfast.notifications.v1.Notifications.CancelNotifications:output_type -> holdfast.notifications.v1.JobStatus
+	14, // 97: holdfast.notifications.v1.Notifications.ListOpenJobs:output_type -> holdfast.notifications.v1.ListOpenJobsResponse
+	16, // 98: holdfast.notifications.v1.Notifications.ListRecipients:output_type -> holdfast.notifications.v1.ListRecipientsResponse
+	19, // 99: holdfast.notifications.v1.Notifications.Resend:output_type -> holdfast.notifications.v1.ResendResponse
+	0,  // 100: holdfast.notifications.v1.Notifications.RecordEvent:output_type -> holdfast.notifications.v1.Accepted
+	76, // 101: holdfast.notifications.v1.Notifications.PutTemplate:output_type -> holdfast.notifications.v1.Template
+	76, // 102: holdfast.notifications.v1.Notifications.GetTemplate:output_type -> holdfast.notifications.v1.Template
+	0,  // 103: holdfast.notifications.v1.Notifications.DeleteTemplate:output_type -> holdfast.notifications.v1.Accepted
+	23, // 104: holdfast.notifications.v1.Notifications.ListTemplates:output_type -> holdfast.notifications.v1.ListTemplatesResponse
+	25, // 105: holdfast.notifications.v1.Notifications.Stats:output_type -> holdfast.notifications.v1.TemplateStats
+	28, // 106: holdfast.notifications.v1.Notifications.PutProfile:output_type -> holdfast.notifications.v1.Recipient
+	28, // 107: holdfast.notifications.v1.Notifications.GetProfile:output_type -> holdfast.notifications.v1.Recipient
+	0,  // 108: holdfast.notifications.v1.Notifications.PutDevice:output_type -> holdfast.notifications.v1.Accepted
+	0,  // 109: holdfast.notifications.v1.Notifications.DeleteDevice:output_type -> holdfast.notifications.v1.Accepted
+	35, // 110: holdfast.notifications.v1.Notifications.PutPreferences:output_type -> holdfast.notifications.v1.Preferences
+	35, // 111: holdfast.notifications.v1.Notifications.GetPreferences:output_type -> holdfast.notifications.v1.Preferences
+	39, // 112: holdfast.notifications.v1.Notifications.Log:output_type -> holdfast.notifications.v1.NotificationLog
+	0,  // 113: holdfast.notifications.v1.Notifications.Erase:output_type -> holdfast.notifications.v1.Accepted
+	43, // 114: holdfast.notifications.v1.Notifications.GetInbox:output_type -> holdfast.notifications.v1.Inbox
+	46, // 115: holdfast.notifications.v1.Notifications.MarkRead:output_type -> holdfast.notifications.v1.MarkReadResponse
+	48, // 116: holdfast.notifications.v1.Notifications.ArchiveItems:output_type -> holdfast.notifications.v1.InboxItemsResponse
+	48, // 117: holdfast.notifications.v1.Notifications.UnarchiveItems:output_type -> holdfast.notifications.v1.InboxItemsResponse
+	48, // 118: holdfast.notifications.v1.Notifications.DeleteItems:output_type -> holdfast.notifications.v1.InboxItemsResponse
+	50, // 119: holdfast.notifications.v1.Notifications.IssueTicket:output_type -> holdfast.notifications.v1.InboxTicket
+	53, // 120: holdfast.notifications.v1.Notifications.ListSuppressions:output_type -> holdfast.notifications.v1.ListSuppressionsResponse
+	55, // 121: holdfast.notifications.v1.Notifications.ImportSuppressions:output_type -> holdfast.notifications.v1.ImportSuppressionsResponse
+	0,  // 122: holdfast.notifications.v1.Notifications.LiftSuppression:output_type -> holdfast.notifications.v1.Accepted
+	51, // 123: holdfast.notifications.v1.Notifications.ReportBounce:output_type -> holdfast.notifications.v1.Suppression
+	59, // 124: holdfast.notifications.v1.Notifications.PutProvider:output_type -> holdfast.notifications.v1.Provider
+	61, // 125: holdfast.notifications.v1.Notifications.ListProviders:output_type -> holdfast.notifications.v1.ListProvidersResponse
+	0,  // 126: holdfast.notifications.v1.Notifications.DeleteProvider:output_type -> holdfast.notifications.v1.Accepted
+	92, // [92:127] is the sub-list for method output_type
+	57, // [57:92] is the sub-list for method input_type
+	57, // [57:57] is the sub-list for extension type_name
+	57, // [57:57] is the sub-list for extension extendee
+	0,  // [0:57] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notifications_v1_notifications_proto_init() }
@@ -4579,16 +5155,16 @@ func file_holdfast_notifications_v1_notifications_proto_init() {
 	file_holdfast_notifications_v1_template_proto_init()
 	file_holdfast_notifications_v1_notifications_proto_msgTypes[9].OneofWrappers = []any{}
 	file_holdfast_notifications_v1_notifications_proto_msgTypes[11].OneofWrappers = []any{}
-	file_holdfast_notifications_v1_notifications_proto_msgTypes[22].OneofWrappers = []any{}
-	file_holdfast_notifications_v1_notifications_proto_msgTypes[26].OneofWrappers = []any{}
-	file_holdfast_notifications_v1_notifications_proto_msgTypes[35].OneofWrappers = []any{}
+	file_holdfast_notifications_v1_notifications_proto_msgTypes[27].OneofWrappers = []any{}
+	file_holdfast_notifications_v1_notifications_proto_msgTypes[31].OneofWrappers = []any{}
+	file_holdfast_notifications_v1_notifications_proto_msgTypes[40].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notifications_v1_notifications_proto_rawDesc), len(file_holdfast_notifications_v1_notifications_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   65,
+			NumMessages:   74,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -25,6 +25,8 @@ const (
 	Notifications_Status_FullMethodName              = "/holdfast.notifications.v1.Notifications/Status"
 	Notifications_CancelNotifications_FullMethodName = "/holdfast.notifications.v1.Notifications/CancelNotifications"
 	Notifications_ListOpenJobs_FullMethodName        = "/holdfast.notifications.v1.Notifications/ListOpenJobs"
+	Notifications_ListRecipients_FullMethodName      = "/holdfast.notifications.v1.Notifications/ListRecipients"
+	Notifications_Resend_FullMethodName              = "/holdfast.notifications.v1.Notifications/Resend"
 	Notifications_RecordEvent_FullMethodName         = "/holdfast.notifications.v1.Notifications/RecordEvent"
 	Notifications_PutTemplate_FullMethodName         = "/holdfast.notifications.v1.Notifications/PutTemplate"
 	Notifications_GetTemplate_FullMethodName         = "/holdfast.notifications.v1.Notifications/GetTemplate"
@@ -41,6 +43,9 @@ const (
 	Notifications_Erase_FullMethodName               = "/holdfast.notifications.v1.Notifications/Erase"
 	Notifications_GetInbox_FullMethodName            = "/holdfast.notifications.v1.Notifications/GetInbox"
 	Notifications_MarkRead_FullMethodName            = "/holdfast.notifications.v1.Notifications/MarkRead"
+	Notifications_ArchiveItems_FullMethodName        = "/holdfast.notifications.v1.Notifications/ArchiveItems"
+	Notifications_UnarchiveItems_FullMethodName      = "/holdfast.notifications.v1.Notifications/UnarchiveItems"
+	Notifications_DeleteItems_FullMethodName         = "/holdfast.notifications.v1.Notifications/DeleteItems"
 	Notifications_IssueTicket_FullMethodName         = "/holdfast.notifications.v1.Notifications/IssueTicket"
 	Notifications_ListSuppressions_FullMethodName    = "/holdfast.notifications.v1.Notifications/ListSuppressions"
 	Notifications_ImportSuppressions_FullMethodName  = "/holdfast.notifications.v1.Notifications/ImportSuppressions"
@@ -73,6 +78,12 @@ type NotificationsClient interface {
 	CancelNotifications(ctx context.Context, in *NotificationJobRequest, opts ...grpc.CallOption) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(ctx context.Context, in *ListOpenJobsRequest, opts ...grpc.CallOption) (*ListOpenJobsResponse, error)
+	// ListRecipients lists the recipients of a job with their deliveries, optionally only those with a given outcome. For a recurring
+	// job, it lists each user's newest notification. Users that the client has no access to are left out.
+	ListRecipients(ctx context.Context, in *ListRecipientsRequest, opts ...grpc.CallOption) (*ListRecipientsResponse, error)
+	// Resend starts the failed deliveries of a job again, with a new TTL. It never repeats a delivery that was sent, has bounced or is
+	// still pending. Opt-outs, suppression, frequency caps and cancellation apply as usual.
+	Resend(ctx context.Context, in *ResendRequest, opts ...grpc.CallOption) (*ResendResponse, error)
 	// RecordEvent records a delivery receipt, such as a read or a bounce. For a recurring job, the event applies to the user's
 	// newest notification.
 	RecordEvent(ctx context.Context, in *ReceiptRequest, opts ...grpc.CallOption) (*Accepted, error)
@@ -99,10 +110,17 @@ type NotificationsClient interface {
 	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(ctx context.Context, in *RecipientRequest, opts ...grpc.CallOption) (*Accepted, error)
 	// GetInbox lists a user's in-app notifications (channel in_app), newest first.
-	GetInbox(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*Inbox, error)
+	GetInbox(ctx context.Context, in *GetInboxRequest, opts ...grpc.CallOption) (*Inbox, error)
+	// MarkRead marks items as read.
 	MarkRead(ctx context.Context, in *MarkReadRequest, opts ...grpc.CallOption) (*MarkReadResponse, error)
+	// ArchiveItems moves items to the archive, where they do not count as unread.
+	ArchiveItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error)
+	// UnarchiveItems moves items from the archive back to the inbox.
+	UnarchiveItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error)
+	// DeleteItems deletes items permanently. Their notifications stay in the user's log.
+	DeleteItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
-	// and allows recording events.
+	// and preferences, and allows recording events. A ticket cannot change frequency caps.
 	IssueTicket(ctx context.Context, in *InboxTicketRequest, opts ...grpc.CallOption) (*InboxTicket, error)
 	// ListSuppressions lists the entries of the suppression list whose scope the client's grants cover.
 	ListSuppressions(ctx context.Context, in *ListSuppressionsRequest, opts ...grpc.CallOption) (*ListSuppressionsResponse, error)
@@ -181,6 +199,26 @@ func (c *notificationsClient) ListOpenJobs(ctx context.Context, in *ListOpenJobs
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListOpenJobsResponse)
 	err := c.cc.Invoke(ctx, Notifications_ListOpenJobs_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) ListRecipients(ctx context.Context, in *ListRecipientsRequest, opts ...grpc.CallOption) (*ListRecipientsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListRecipientsResponse)
+	err := c.cc.Invoke(ctx, Notifications_ListRecipients_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) Resend(ctx context.Context, in *ResendRequest, opts ...grpc.CallOption) (*ResendResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ResendResponse)
+	err := c.cc.Invoke(ctx, Notifications_Resend_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -327,7 +365,7 @@ func (c *notificationsClient) Erase(ctx context.Context, in *RecipientRequest, o
 	return out, nil
 }
 
-func (c *notificationsClient) GetInbox(ctx context.Context, in *RecipientPageRequest, opts ...grpc.CallOption) (*Inbox, error) {
+func (c *notificationsClient) GetInbox(ctx context.Context, in *GetInboxRequest, opts ...grpc.CallOption) (*Inbox, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(Inbox)
 	err := c.cc.Invoke(ctx, Notifications_GetInbox_FullMethodName, in, out, cOpts...)
@@ -341,6 +379,36 @@ func (c *notificationsClient) MarkRead(ctx context.Context, in *MarkReadRequest,
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(MarkReadResponse)
 	err := c.cc.Invoke(ctx, Notifications_MarkRead_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) ArchiveItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InboxItemsResponse)
+	err := c.cc.Invoke(ctx, Notifications_ArchiveItems_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) UnarchiveItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InboxItemsResponse)
+	err := c.cc.Invoke(ctx, Notifications_UnarchiveItems_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *notificationsClient) DeleteItems(ctx context.Context, in *InboxItemsRequest, opts ...grpc.CallOption) (*InboxItemsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(InboxItemsResponse)
+	err := c.cc.Invoke(ctx, Notifications_DeleteItems_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -449,6 +517,12 @@ type NotificationsServer interface {
 	CancelNotifications(context.Context, *NotificationJobRequest) (*JobStatus, error)
 	// ListOpenJobs lists recurring jobs, and multi-user jobs that have not yet created all their notifications.
 	ListOpenJobs(context.Context, *ListOpenJobsRequest) (*ListOpenJobsResponse, error)
+	// ListRecipients lists the recipients of a job with their deliveries, optionally only those with a given outcome. For a recurring
+	// job, it lists each user's newest notification. Users that the client has no access to are left out.
+	ListRecipients(context.Context, *ListRecipientsRequest) (*ListRecipientsResponse, error)
+	// Resend starts the failed deliveries of a job again, with a new TTL. It never repeats a delivery that was sent, has bounced or is
+	// still pending. Opt-outs, suppression, frequency caps and cancellation apply as usual.
+	Resend(context.Context, *ResendRequest) (*ResendResponse, error)
 	// RecordEvent records a delivery receipt, such as a read or a bounce. For a recurring job, the event applies to the user's
 	// newest notification.
 	RecordEvent(context.Context, *ReceiptRequest) (*Accepted, error)
@@ -475,10 +549,17 @@ type NotificationsServer interface {
 	// Erase deletes a user's profile, devices, preferences, notifications and inbox (GDPR's right to erasure).
 	Erase(context.Context, *RecipientRequest) (*Accepted, error)
 	// GetInbox lists a user's in-app notifications (channel in_app), newest first.
-	GetInbox(context.Context, *RecipientPageRequest) (*Inbox, error)
+	GetInbox(context.Context, *GetInboxRequest) (*Inbox, error)
+	// MarkRead marks items as read.
 	MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error)
+	// ArchiveItems moves items to the archive, where they do not count as unread.
+	ArchiveItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error)
+	// UnarchiveItems moves items from the archive back to the inbox.
+	UnarchiveItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error)
+	// DeleteItems deletes items permanently. Their notifications stay in the user's log.
+	DeleteItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error)
 	// IssueTicket returns a short-lived signed token for the user's browser. For an hour, it grants access to that user's inbox
-	// and allows recording events.
+	// and preferences, and allows recording events. A ticket cannot change frequency caps.
 	IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error)
 	// ListSuppressions lists the entries of the suppression list whose scope the client's grants cover.
 	ListSuppressions(context.Context, *ListSuppressionsRequest) (*ListSuppressionsResponse, error)
@@ -520,6 +601,12 @@ func (UnimplementedNotificationsServer) CancelNotifications(context.Context, *No
 }
 func (UnimplementedNotificationsServer) ListOpenJobs(context.Context, *ListOpenJobsRequest) (*ListOpenJobsResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListOpenJobs not implemented")
+}
+func (UnimplementedNotificationsServer) ListRecipients(context.Context, *ListRecipientsRequest) (*ListRecipientsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListRecipients not implemented")
+}
+func (UnimplementedNotificationsServer) Resend(context.Context, *ResendRequest) (*ResendResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Resend not implemented")
 }
 func (UnimplementedNotificationsServer) RecordEvent(context.Context, *ReceiptRequest) (*Accepted, error) {
 	return nil, status.Error(codes.Unimplemented, "method RecordEvent not implemented")
@@ -563,11 +650,20 @@ func (UnimplementedNotificationsServer) Log(context.Context, *RecipientPageReque
 func (UnimplementedNotificationsServer) Erase(context.Context, *RecipientRequest) (*Accepted, error) {
 	return nil, status.Error(codes.Unimplemented, "method Erase not implemented")
 }
-func (UnimplementedNotificationsServer) GetInbox(context.Context, *RecipientPageRequest) (*Inbox, error) {
+func (UnimplementedNotificationsServer) GetInbox(context.Context, *GetInboxRequest) (*Inbox, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetInbox not implemented")
 }
 func (UnimplementedNotificationsServer) MarkRead(context.Context, *MarkReadRequest) (*MarkReadResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method MarkRead not implemented")
+}
+func (UnimplementedNotificationsServer) ArchiveItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ArchiveItems not implemented")
+}
+func (UnimplementedNotificationsServer) UnarchiveItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method UnarchiveItems not implemented")
+}
+func (UnimplementedNotificationsServer) DeleteItems(context.Context, *InboxItemsRequest) (*InboxItemsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteItems not implemented")
 }
 func (UnimplementedNotificationsServer) IssueTicket(context.Context, *InboxTicketRequest) (*InboxTicket, error) {
 	return nil, status.Error(codes.Unimplemented, "method IssueTicket not implemented")
@@ -718,6 +814,42 @@ func _Notifications_ListOpenJobs_Handler(srv interface{}, ctx context.Context, d
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(NotificationsServer).ListOpenJobs(ctx, req.(*ListOpenJobsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_ListRecipients_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListRecipientsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).ListRecipients(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_ListRecipients_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).ListRecipients(ctx, req.(*ListRecipientsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_Resend_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResendRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).Resend(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_Resend_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).Resend(ctx, req.(*ResendRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -975,7 +1107,7 @@ func _Notifications_Erase_Handler(srv interface{}, ctx context.Context, dec func
 }
 
 func _Notifications_GetInbox_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(RecipientPageRequest)
+	in := new(GetInboxRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -987,7 +1119,7 @@ func _Notifications_GetInbox_Handler(srv interface{}, ctx context.Context, dec f
 		FullMethod: Notifications_GetInbox_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(NotificationsServer).GetInbox(ctx, req.(*RecipientPageRequest))
+		return srv.(NotificationsServer).GetInbox(ctx, req.(*GetInboxRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1006,6 +1138,60 @@ func _Notifications_MarkRead_Handler(srv interface{}, ctx context.Context, dec f
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(NotificationsServer).MarkRead(ctx, req.(*MarkReadRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_ArchiveItems_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InboxItemsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).ArchiveItems(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_ArchiveItems_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).ArchiveItems(ctx, req.(*InboxItemsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_UnarchiveItems_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InboxItemsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).UnarchiveItems(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_UnarchiveItems_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).UnarchiveItems(ctx, req.(*InboxItemsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Notifications_DeleteItems_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(InboxItemsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(NotificationsServer).DeleteItems(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Notifications_DeleteItems_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(NotificationsServer).DeleteItems(ctx, req.(*InboxItemsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -1186,6 +1372,14 @@ var Notifications_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Notifications_ListOpenJobs_Handler,
 		},
 		{
+			MethodName: "ListRecipients",
+			Handler:    _Notifications_ListRecipients_Handler,
+		},
+		{
+			MethodName: "Resend",
+			Handler:    _Notifications_Resend_Handler,
+		},
+		{
 			MethodName: "RecordEvent",
 			Handler:    _Notifications_RecordEvent_Handler,
 		},
@@ -1248,6 +1442,18 @@ var Notifications_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "MarkRead",
 			Handler:    _Notifications_MarkRead_Handler,
+		},
+		{
+			MethodName: "ArchiveItems",
+			Handler:    _Notifications_ArchiveItems_Handler,
+		},
+		{
+			MethodName: "UnarchiveItems",
+			Handler:    _Notifications_UnarchiveItems_Handler,
+		},
+		{
+			MethodName: "DeleteItems",
+			Handler:    _Notifications_DeleteItems_Handler,
 		},
 		{
 			MethodName: "IssueTicket",

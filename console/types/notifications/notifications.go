@@ -25,7 +25,7 @@ const attemptsMetric = "holdfast_notifications_attempts_total"
 func Section() page.Section {
 	return page.Section{
 		Title: "Notifications", Area: notifications.Area, Templates: templates, Search: search,
-		Funcs: map[string]any{"tone": badgeClass},
+		Funcs: map[string]any{"tone": badgeClass, "outcomes": outcomes},
 		Views: []page.View{
 			{Path: "notifications", Title: "Templates", Template: "notification-templates", Tab: true, Load: listTemplates},
 			{Path: "notification-jobs", Title: "Jobs", Template: "notification-jobs", Tab: true, Live: page.EverySecond, Load: listJobs},
@@ -38,9 +38,11 @@ func Section() page.Section {
 			),
 			{Path: "notification-template", Title: "Template", Template: "notification-template", Load: showTemplate},
 			{Path: "notification-job", Title: "Job", Template: "notification-job", Live: page.EverySecond, Load: showJob},
+			{Path: "notification-recipients", Title: "Recipients", Template: "notification-recipients", Load: listRecipients},
 		},
 		Actions: []page.Action{
 			{Path: "notification-cancel", Plan: planCancel, Do: cancel},
+			{Path: "notification-resend", Plan: planResend, Do: resend},
 			{Path: "notification-suppress", Do: suppress},
 			{Path: "notification-lift", Plan: planLift, Do: lift},
 			{Path: "notification-erase", Plan: planErase, Do: erase},

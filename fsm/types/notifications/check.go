@@ -16,7 +16,7 @@ var errCorruptQueue = fmt.Errorf("%w: the due-time queues do not match the jobs 
 // check implements fsm.Type.Check.
 func check(r kv.Reader, _ fsm.Time) error {
 	v := fsm.NewView(r, pb.TypeID)
-	return errors.Join(checkIndexes(v), checkSuppressions(v), checkInboxes(v))
+	return errors.Join(checkIndexes(v), checkSuppressions(v), checkInboxes(v), checkRecipients(v))
 }
 
 // checkIndexes checks both indexes: the due-time queues must contain exactly the open jobs and deliveries, and the per-user
@@ -70,24 +70,36 @@ func checkIndexes(v *fsm.View) error {
 	return errors.Join(message.CheckCount(v, queueEntries.Prefix, wantEntries), message.CheckCount(v, logEntries.Prefix, wantLogged))
 }
 
-// checkInboxes checks that each inbox has all its items and a correct unread count.
+// checkInboxes checks that each inbox has all the items that were not deleted, and a correct unread count.
 func checkInboxes(v *fsm.View) error {
 	return inboxes.Walk(v, func(key string, head *state.InboxHead) error {
-		var unread uint32
+		var unread, gaps uint32
 		for id := head.First; id <= head.Last; id++ {
 			item, err := items.GetNoCopy(v, itemKey(key, id))
-			if item == nil {
-				return errors.Join(err, errors.New("an inbox lacks an item"))
-			}
-
-			if !item.Read {
+			switch {
+			case err != nil:
+				return err
+			case item == nil:
+				gaps++
+			case countsAsUnread(item):
 				unread++
 			}
 		}
 
+		if gaps != head.Gaps {
+			return fmt.Errorf("an inbox lacks %d items, but %d were deleted", gaps, head.Gaps)
+		}
 		if unread != head.Unread {
 			return fmt.Errorf("an inbox has %d unread items, but counts %d", unread, head.Unread)
 		}
 		return nil
+	})
+}
+
+// checkRecipients checks that each entry in the index of recipients refers to a stored notification.
+func checkRecipients(v *fsm.View) error {
+	return recipients.Walk(v, func(key string, e *state.RecipientEntry) error {
+		_, err := notificationOfEntry(v, key, e)
+		return err
 	})
 }

@@ -12,9 +12,22 @@ const (
 	idsPerMillisecond = 1000
 	// maxMarkedPerCommand and maxExpiredPerCommand limit how many items one command marks as read or expires.
 	maxMarkedPerCommand, maxExpiredPerCommand = 500, 100
+	// maxItemsScanned and maxBytesScanned limit what one query reads, including the items that its filters leave out.
+	maxItemsScanned, maxBytesScanned = 10_000, 4 << 20
 )
 
 func itemKey(user string, id uint64) string { return user + numberKey(id) }
+
+// countsAsUnread reports whether an item is included in InboxHead.Unread. item may be nil.
+func countsAsUnread(item *state.InboxEntry) bool { return item != nil && !item.Read && !item.Archived }
+
+// announceChange gives an inbox a new revision and wakes its streams. The caller must store head.
+func announceChange(tx *fsm.Tx, user string, head *state.InboxHead) {
+	if tx.Level() >= ResendLevel {
+		head.Revision++
+		tx.Emit(append([]byte{inboxEvent}, user...))
+	}
+}
 
 // addItem assigns the next id to item and appends it to the user's inbox.
 func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
@@ -61,14 +74,18 @@ func sweepInbox(tx *fsm.Tx, key string) error {
 			break
 		}
 
-		if item != nil && !item.Read {
+		if countsAsUnread(item) {
 			head.Unread--
+		}
+		if item == nil && head.Gaps > 0 {
+			head.Gaps--
 		}
 
 		items.Delete(tx, itemKey(key, head.First))
 		head.First++
 	}
 
+	announceChange(tx, userOfKey(key), head)
 	if head.First > head.Last {
 		inboxes.Delete(tx, key)
 		return nil
@@ -95,6 +112,7 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 		ids = append(ids, head.ReadTo)
 	}
 
+	changed := false
 	for _, id := range ids {
 		item, err := items.GetNoCopy(tx, itemKey(key, id))
 		if err != nil {
@@ -104,9 +122,12 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 			continue
 		}
 
+		if countsAsUnread(item) {
+			head.Unread--
+		}
 		item.Read = true
 		items.PutNoCopy(tx, itemKey(key, id), item)
-		head.Unread--
+		changed = true
 
 		target := &state.Target{User: req.User, Notifications: item.Notifications, Channel: pb.InApp}
 		m, err := membersOf(tx, target, func(d *state.Delivery) bool { return d.InboxId == id })
@@ -122,12 +143,54 @@ func markRead(tx *fsm.Tx, req *state.MarkRead) (*state.InboxHead, error) {
 		}
 	}
 
+	if changed {
+		announceChange(tx, req.User, head)
+	}
+	inboxes.PutNoCopy(tx, key, head)
+	return head, nil
+}
+
+// editItems archives, unarchives or deletes the listed items. It does not mark them as read, so statistics are not affected.
+func editItems(tx *fsm.Tx, req *state.EditItems) (*state.InboxHead, error) {
+	key := userKey(req.User)
+	head, err := inboxes.GetNoCopy(tx, key)
+	if err != nil || head == nil {
+		return &state.InboxHead{}, err
+	}
+
+	for _, id := range req.Ids {
+		item, err := items.GetNoCopy(tx, itemKey(key, id))
+		if err != nil {
+			return nil, err
+		}
+		if item == nil || id < head.First {
+			continue
+		}
+
+		if countsAsUnread(item) {
+			head.Unread--
+		}
+
+		if req.Action == state.EditItems_DELETE {
+			items.Delete(tx, itemKey(key, id))
+			head.Gaps++
+			continue
+		}
+
+		item.Archived = req.Action == state.EditItems_ARCHIVE
+		items.PutNoCopy(tx, itemKey(key, id), item)
+		if countsAsUnread(item) {
+			head.Unread++
+		}
+	}
+
+	announceChange(tx, req.User, head)
 	inboxes.PutNoCopy(tx, key, head)
 	return head, nil
 }
 
 // readInbox returns a page of the items older than req.Id, newest first. If req.Newer is set, it instead returns the items newer
-// than req.Id, oldest first.
+// than req.Id, oldest first. The scan is bounded, so a page can be empty although more items match.
 func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 	key := userKey(req.User)
 	head, err := inboxes.GetNoCopy(v, key)
@@ -135,28 +198,40 @@ func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 		return &state.InboxPage{}, err
 	}
 
+	first := head.First
+	if req.OnlyUnread {
+		first = max(first, head.ReadTo+1)
+	}
+
 	id := head.Last
 	if req.Newer {
-		id = max(req.Id+1, head.First)
+		id = max(req.Id+1, first)
 	} else if req.Id != 0 {
 		id = min(req.Id-1, head.Last)
 	}
 
 	page := &state.InboxPage{Head: head}
-	for size := 0; head.First <= id && id <= head.Last; {
-		if len(page.Items) == int(req.Limit) || size >= maxResultBytes {
+	var scanned, scannedBytes, resultBytes int
+	for ; first <= id && id <= head.Last; scanned++ {
+		isFull := len(page.Items) == int(req.Limit) || resultBytes >= maxResultBytes
+		if isFull || scanned == maxItemsScanned || scannedBytes >= maxBytesScanned {
 			page.More = true
 			break
 		}
 
 		item, err := items.GetNoCopy(v, itemKey(key, id))
-		if err != nil || item == nil {
-			return page, err
+		if err != nil {
+			return nil, err
 		}
 
-		page.Items = append(page.Items, item)
-		size += item.SizeVT()
+		size := item.SizeVT()
+		scannedBytes += size
+		if item != nil && matchesFilters(item, req) {
+			page.Items = append(page.Items, item)
+			resultBytes += size
+		}
 
+		page.ScannedTo = id
 		if req.Newer {
 			id++
 		} else {
@@ -165,4 +240,11 @@ func readInbox(v *fsm.View, req *state.ReadInbox) (*state.InboxPage, error) {
 	}
 
 	return page, nil
+}
+
+func matchesFilters(item *state.InboxEntry, req *state.ReadInbox) bool {
+	if req.OnlyUnread && item.Read {
+		return false
+	}
+	return req.Folder == state.ReadInbox_ALL || item.Archived == (req.Folder == state.ReadInbox_ARCHIVE)
 }

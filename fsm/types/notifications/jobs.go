@@ -28,7 +28,8 @@ func summary(j *state.Job) *state.Job {
 	return &state.Job{
 		Id: j.Id, Fingerprint: j.Fingerprint, User: j.User, Cron: j.Cron, Author: j.Author, CreatedAt: j.CreatedAt,
 		EstimatedStart: j.EstimatedStart, EstimatedUsers: j.EstimatedUsers, Due: j.Due, Run: j.Run, Steps: j.Steps, Cancelled: j.Cancelled,
-		Plan: &state.Plan{Template: j.Plan.Template, Channels: j.Plan.Channels},
+		Resendable: j.Resendable,
+		Plan:       &state.Plan{Template: j.Plan.Template, Channels: j.Plan.Channels},
 	}
 }
 
@@ -148,6 +149,8 @@ func createJob(tx *fsm.Tx, req *state.CreateJob) (*state.Job, error) {
 		return summary(old), nil
 	}
 
+	j.Resendable = tx.Level() >= ResendLevel
+	j.Plan.Express = j.Plan.Express && tx.Level() >= ResendLevel
 	j.CreatedAt = now
 	j.EstimatedStart = max(now, j.EstimatedStart)
 	if !j.Plan.Local {

@@ -39,6 +39,8 @@ func SlotsOf(request any) (fsm.SlotRange, bool) {
 		return fsm.OneSlot(JobSlot(req.Job.GetId())), true
 	case *state.FanOut:
 		return fsm.SlotsOf(req.Users, routing.Slot)
+	case *state.Resend:
+		return fsm.SlotsOf(req.Notifications, UserSlot)
 	case interface{ GetJob() []byte }:
 		return fsm.OneSlot(JobSlot(req.GetJob())), true
 	}
@@ -66,6 +68,8 @@ func rowSlot(key, value []byte) (slot uint16, ok bool) {
 	case queueEntries.Prefix:
 		e, ok := parseEntry(string(key[1:]))
 		return JobSlot([]byte(e.subject)), ok
+	case recipients.Prefix:
+		return recipientSlot(key[1:])
 	}
 
 	if len(key) < 3 {
@@ -103,6 +107,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 	case queueEntries.Prefix:
 		_, ok := parseEntry(k)
 		return queueEntries.LoadIf(tx, key, value, func(*state.Empty) bool { return ok })
+	case recipients.Prefix:
+		return recipients.LoadIf(tx, key, value, func(e *state.RecipientEntry) bool { return isValidRecipient(k, e) })
 	case jobTotals.Prefix:
 		return loadTotals(tx, jobTotals, from, k, value)
 	case dayTotals.Prefix:

@@ -22,6 +22,7 @@ const (
 	ReasonProviderBusy   = "provider_busy"
 	ReasonProviderDown   = "provider_down"
 	ReasonRetry          = "retry"
+	ReasonResent         = "resent"
 
 	ReasonOptedOut     = "opted_out"
 	ReasonCapped       = "capped"
@@ -106,6 +107,12 @@ func addNotification(tx *fsm.Tx, user string, id []byte, plan *state.Plan, singl
 		n.Plan.Senders = []string{ScopeFor(plan.Senders, user)}
 	}
 
+	if tx.Level() >= ResendLevel {
+		n.Plan.Express = plan.Express
+		n.Resendable = true
+		indexRecipient(tx, n)
+	}
+
 	logEntries.PutNoCopy(tx, logKey(n), &state.Empty{})
 	expireAt(tx, notifications.Prefix, key, n.KeepUntil)
 
@@ -182,7 +189,7 @@ func updateNotification(tx *fsm.Tx, n *state.Notification, edit func() error) er
 	route(tx, n)
 
 	// The variables are only needed for rendering, so discard them once nothing more can be sent.
-	if !slices.ContainsFunc(n.Deliveries, mayStillBeSent) {
+	if !slices.ContainsFunc(n.Deliveries, mayStillBeSent) && !mayBeResent(n) {
 		n.Plan.Variables = nil
 	}
 
@@ -224,7 +231,10 @@ func dropNotification(tx *fsm.Tx, n *state.Notification, reason string) error {
 
 	notifications.Delete(tx, notificationKey(n))
 	logEntries.Delete(tx, logKey(n))
-	return err
+	if err != nil {
+		return err
+	}
+	return unindexRecipient(tx, n)
 }
 
 // DeliveryOf returns the delivery of a notification on a channel, or nil. n may be nil.

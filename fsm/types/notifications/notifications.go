@@ -36,6 +36,8 @@ const (
 	OpReceipt        = 18 // Receipt → Suppression
 	OpMarkRead       = 19 // MarkRead → InboxHead
 	OpUnlist         = 20 // Unlist → Unlist
+	OpEditItems      = 28 // EditItems → InboxHead
+	OpResend         = 29 // Resend → Resent
 
 	OpSuppress           = 32 // Suppression → Suppression
 	OpImportSuppressions = 33 // Suppressions → Empty
@@ -60,6 +62,8 @@ const (
 	OpLog       = 75 // ReadLog → Log
 	OpInbox     = 76 // ReadInbox → InboxPage
 	OpWaiting   = 77 // FindWaiting → Waiting
+
+	OpRecipients = 84 // FindRecipients → FoundRecipients
 )
 
 // UnlistLevel is the feature level that added OpUnlist and the tombstones of erased users.
@@ -68,6 +72,9 @@ const UnlistLevel = 15
 // DigestKeyLevel is the feature level that added digest keys and variant buckets. It also changed the rules for fallback, digests,
 // frequency caps and partial updates of preferences.
 const DigestKeyLevel = fsm.SuppressionLevel
+
+// ResendLevel is the feature level that added resending, express queues, archiving and deletion in the inbox, and preferences by ticket.
+const ResendLevel = fsm.SuppressionLevel
 
 // Durations in milliseconds.
 const (
@@ -102,6 +109,8 @@ func Type() fsm.Type {
 			message.Command(OpReceipt, "receipt", receipt).Essential(),
 			message.Command(OpMarkRead, "mark_read", markRead).Essential(),
 			message.Command(OpUnlist, "unlist", unlist).Essential().WholeShard().Since(UnlistLevel),
+			message.Command(OpEditItems, "edit_items", editItems).Essential().Since(ResendLevel),
+			message.Command(OpResend, "resend", resend).Bulk().Since(ResendLevel),
 
 			message.Command(OpSuppress, "suppress", suppress).Essential().Since(fsm.SuppressionLevel),
 			message.Command(OpImportSuppressions, "import_suppressions", importSuppressions).Bulk().Since(fsm.SuppressionLevel),
@@ -123,7 +132,8 @@ func Type() fsm.Type {
 			message.Scan(OpQueues, "lanes", listQueues).WholeShard(),
 			message.Scan(OpFindWork, "find_work", findWork).WholeShard(),
 			message.Scan(OpLog, "log", readLog),
-			message.Query(OpInbox, "inbox", readInbox),
+			message.Scan(OpInbox, "inbox", readInbox),
+			message.Scan(OpRecipients, "recipients", findRecipients).WholeShard().Since(ResendLevel),
 			message.Scan(OpWaiting, "waiting", findWaiting).WholeShard().Since(fsm.IsolationLevel),
 		},
 	}

@@ -213,7 +213,7 @@ func TestRandomCommandsNeverStartForbiddenDeliveriesAndAllFinish(t *testing.T) {
 
 		w.send(rt)
 		for range 30 { // few enough steps that no notification reaches the end of its retention
-			pick(rt, w.send, w.send, w.processDue, w.processDue, w.processDue, w.report, w.report, w.receipt)(rt)
+			pick(rt, w.send, w.send, w.processDue, w.processDue, w.processDue, w.report, w.report, w.receipt, w.resend)(rt)
 		}
 
 		// Drain the queues.

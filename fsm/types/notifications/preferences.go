@@ -12,12 +12,21 @@ import (
 // MaxPreferences is the maximum number of preferences per user. Opt-outs through an unsubscribe link are exempt.
 const MaxPreferences = 200
 
+// maxOwnPreferences is the lower maximum for changes with a ticket. It leaves room for the operator to add frequency caps.
+const maxOwnPreferences = MaxPreferences / 2
+
 // putPreferences updates the preferences that have the same category and channel as those in the request. A preference with
 // neither Enabled nor Settings deletes the stored one.
 func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) {
 	u, err := userOf(tx, req.User)
 	if err != nil {
 		return nil, err
+	}
+
+	if req.ByUser {
+		if err := rejectIfErased(tx, u, req.Preferences); err != nil {
+			return nil, err
+		}
 	}
 
 	list := slices.Clone(u.Preferences)
@@ -34,14 +43,24 @@ func putPreferences(tx *fsm.Tx, req *state.PutPreferences) (*state.User, error) 
 			p.Settings = stored.Settings
 		}
 
+		if req.ByUser {
+			if err := keepCap(p, stored); err != nil {
+				return nil, err
+			}
+		}
+
 		list = slices.DeleteFunc(list, same)
 		if p.Enabled != nil || p.Settings != nil {
 			list = append(list, p)
 		}
 	}
 
-	if len(list) > max(MaxPreferences, len(u.Preferences)) && !req.OptOut {
-		return nil, fsm.Errorf(fsm.Conflict, "the user would have %d preferences, the maximum is %d: remove some, or use *", len(list), MaxPreferences)
+	limit := MaxPreferences
+	if req.ByUser {
+		limit = maxOwnPreferences
+	}
+	if len(list) > max(limit, len(u.Preferences)) && !req.OptOut {
+		return nil, fsm.Errorf(fsm.Conflict, "the user would have %d preferences, the maximum is %d: remove some, or use *", len(list), limit)
 	}
 
 	u.Preferences = list
@@ -61,6 +80,34 @@ func keepAbsentFields(update, stored *pb.Preference) {
 	if update.Settings.SizeVT() == 0 {
 		update.Settings = nil
 	}
+}
+
+// keepCap copies the frequency cap of the stored preference, which may be nil, into an update by a ticket. A user cannot even add a cap,
+// because a more specific cap exempts its messages from a more general one.
+func keepCap(update, stored *pb.Preference) error {
+	limit := stored.GetSettings().GetFrequencyCap()
+	if given := update.Settings.GetFrequencyCap(); given != 0 && given != limit {
+		return fsm.Errorf(fsm.Conflict, "a ticket cannot change a frequency_cap: leave it out, or set it from your service")
+	}
+
+	if limit != 0 {
+		update.Settings = cmp.Or(update.Settings, &pb.PreferenceSettings{})
+		update.Settings.FrequencyCap = limit
+	}
+	return nil
+}
+
+// rejectIfErased returns an error if a ticket's changes would make an erased user a member of segments again. A ticket can outlive the
+// erasure of its user, but not the tombstone.
+func rejectIfErased(tx *fsm.Tx, u *state.User, changes []*pb.Preference) error {
+	tombstone, err := erasures.GetNoCopy(tx, erasureKey(u.Id))
+	if err != nil {
+		return err
+	}
+	if tombstone != nil && !IsKnown(u) && IsKnown(&state.User{Preferences: changes}) {
+		return fsm.Errorf(fsm.Conflict, "the user was erased: a ticket can only opt out until the user has a profile again")
+	}
+	return nil
 }
 
 // preferenceFor returns the most specific matching preference for which defines returns true, or nil.

@@ -12,6 +12,8 @@ import (
 // Pending work is indexed in persistent queues, each ordered by due time. Each priority has one queue for jobs and one for each
 // channel. A delivery that waits for a busy provider is parked: it moves to a separate queue for that provider, which avoids
 // head-of-line blocking. The protobuf messages call such a queue a Lane.
+//
+// Every delivery queue has an express twin for the jobs with few recipients, so that a password reset does not wait behind a newsletter.
 
 // SendingQueue holds the deliveries that are in flight, ordered by when the leader should check that they are still running.
 const SendingQueue = "sending"
@@ -60,11 +62,20 @@ func jobEntry(j *state.Job) queueEntry {
 func deliveryEntry(key string, n *state.Notification, i int) queueEntry {
 	switch d := n.Deliveries[i]; d.State {
 	case state.State_WAITING:
-		return queueEntry{strconv.Itoa(int(n.Plan.Priority)) + d.Channel + "/" + d.Parked, d.Due, key + string([]byte{byte(i)})}
+		return queueEntry{deliveryQueue(n.Plan, d), d.Due, key + string([]byte{byte(i)})}
 	case state.State_SENDING:
 		return queueEntry{SendingQueue, d.Due, key + string([]byte{byte(i)})}
 	}
 	return queueEntry{}
+}
+
+// deliveryQueue returns the name of the queue in which a delivery waits.
+func deliveryQueue(plan *state.Plan, d *state.Delivery) string {
+	separator := "/"
+	if plan.Express {
+		separator = "+express/"
+	}
+	return strconv.Itoa(int(plan.Priority)) + d.Channel + separator + d.Parked
 }
 
 // moveEntry replaces one queue entry with another, and emits an event to wake the leader. Either entry may be zero.
@@ -96,7 +107,7 @@ func ParseQueueEvent(body []byte) (queue string, due int64, ok bool) {
 	return string(body[1+timeSize:]), int64(binary.BigEndian.Uint64(body[1:])), true
 }
 
-// ParseInboxEvent decodes the event that is emitted when an inbox gets a new item.
+// ParseInboxEvent decodes the event that is emitted when an inbox changes.
 func ParseInboxEvent(body []byte) (user string, ok bool) {
 	if len(body) == 0 || body[0] != inboxEvent {
 		return "", false

@@ -3,6 +3,7 @@ package notifications
 import (
 	"encoding/binary"
 	"slices"
+	"strings"
 
 	"github.com/zeebo/xxh3"
 
@@ -40,8 +41,9 @@ var (
 	templates    = message.Table[pb.Template, *pb.Template]{Prefix: 't'} // id
 	queueEntries = message.Table[state.Empty, *state.Empty]{Prefix: 'd'} // see queueEntry
 
-	suppressions     = message.Table[state.Suppression, *state.Suppression]{Prefix: 'S'} // scope, NUL, address, NUL, channel
-	suppressionIndex = message.Table[state.Empty, *state.Empty]{Prefix: 'A'}             // address, NUL, channel, NUL, scope
+	suppressions     = message.Table[state.Suppression, *state.Suppression]{Prefix: 'S'}       // scope, NUL, address, NUL, channel
+	suppressionIndex = message.Table[state.Empty, *state.Empty]{Prefix: 'A'}                   // address, NUL, channel, NUL, scope
+	recipients       = message.Table[state.RecipientEntry, *state.RecipientEntry]{Prefix: 'w'} // job, USER
 )
 
 // The rows of these tables belong to the shard as a whole and have no hash slot.
@@ -63,6 +65,12 @@ const (
 
 // userKey returns a key that consists of the name's hash slot, the name and a NUL, so that users are stored in slot order.
 func userKey(name string) string { return slotKey(routing.Slot(name)) + name + "\x00" }
+
+// slotSize is the size of an encoded hash slot, in bytes.
+const slotSize = 2
+
+// userOfKey is the inverse of userKey.
+func userOfKey(key string) string { return strings.TrimSuffix(key[min(slotSize, len(key)):], "\x00") }
 
 // erasureKey returns the key of an erased user's tombstone, which must not contain the user's id.
 func erasureKey(user string) string {

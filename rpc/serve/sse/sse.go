@@ -31,12 +31,12 @@ func Start(w http.ResponseWriter) *Stream {
 }
 
 // Send writes an event of the type "message". data must have no line break.
-func (s *Stream) Send(id uint64, data string) {
-	s.write(fmt.Sprintf("id: %d\nevent: message\ndata: %s\n\n", id, data))
-}
+func (s *Stream) Send(id uint64, data string) { s.SendTyped("message", id, data) }
 
-// SetLastEventID updates the client's last event ID, from which it resumes after reconnecting, without sending an event.
-func (s *Stream) SetLastEventID(id uint64) { s.write(fmt.Sprintf("id: %d\n\n", id)) }
+// SendTyped is like Send for another event type, which reaches only the client's listeners for that type.
+func (s *Stream) SendTyped(eventType string, id uint64, data string) {
+	s.write(fmt.Sprintf("id: %d\nevent: %s\ndata: %s\n\n", id, eventType, data))
+}
 
 // SendHeartbeat writes a comment, which keeps the connection open.
 func (s *Stream) SendHeartbeat() { s.write(": heartbeat\n\n") }

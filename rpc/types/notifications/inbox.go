@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
+	"fmt"
 	"math"
 	"strconv"
 
@@ -11,6 +12,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
 	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -18,9 +20,14 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
 )
 
-const maxMarkedPerRequest = 1000
+// maxItemsPerRequest is the maximum number of item ids in a request.
+const maxItemsPerRequest = 1000
 
-func planGetInbox(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.Step, error) {
+func (s *service) planGetInbox(req *pb.GetInboxRequest, _ serve.RequestIdentity) (serve.Step, error) {
+	if (req.Unread || req.Archived) && !serve.AllHaveLevel(s.node, machine.ResendLevel) { // an older node would ignore the filter
+		return serve.Step{}, fmt.Errorf("%w: filters for the inbox", fsm.ErrTooNew)
+	}
+
 	var c check.Fields
 	c.Add(check.UserID("user_id", req.UserId))
 	size, err := serve.PageSize(req.PageSize)
@@ -30,7 +37,12 @@ func planGetInbox(req *pb.RecipientPageRequest, _ serve.RequestIdentity) (serve.
 	if err != nil {
 		c.Add(serve.ErrPageToken)
 	}
-	return shards.Step(machine.OpInbox, &state.ReadInbox{User: req.UserId, Id: before, Limit: uint32(size)}, showInbox), c.Err
+
+	query := &state.ReadInbox{User: req.UserId, Id: before, Limit: uint32(size), Folder: state.ReadInbox_INBOX, OnlyUnread: req.Unread}
+	if req.Archived {
+		query.Folder = state.ReadInbox_ARCHIVE
+	}
+	return shards.Step(machine.OpInbox, query, showInbox), c.Err
 }
 
 func parseItemID(text string) (uint64, error) { return strconv.ParseUint(text, 10, 63) }
@@ -42,13 +54,22 @@ func showInbox(page *state.InboxPage) proto.Message {
 	}
 
 	if page.More {
-		resp.NextPageToken = resp.Items[len(resp.Items)-1].Id
+		resp.NextPageToken = strconv.FormatUint(scannedTo(page), 10)
 	}
 	return resp
 }
 
+// scannedTo returns the id from which the next page continues, or 0 if the query has examined no item.
+func scannedTo(page *state.InboxPage) uint64 {
+	if page.ScannedTo == 0 && len(page.Items) > 0 { // the page comes from a node below machine.ResendLevel
+		return page.Items[len(page.Items)-1].Id
+	}
+	return page.ScannedTo
+}
+
 func showItem(item *state.InboxEntry) *pb.InboxItem {
 	resp := &pb.InboxItem{Id: strconv.FormatUint(item.Id, 10), Title: item.Title, Body: item.Body, Read: item.Read, CreatedAt: timestamp(item.CreatedAt)}
+	resp.Archived = item.Archived
 	if len(item.Notifications) > 0 {
 		resp.JobId = hex.EncodeToString(machine.JobOf(item.Notifications[0]))
 	}
@@ -61,27 +82,55 @@ func showItem(item *state.InboxEntry) *pb.InboxItem {
 	return resp
 }
 
-func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
+// parseItemIDs parses the ids of a request. Malformed ones are skipped with a warning.
+func parseItemIDs(ctx context.Context, texts []string, unreadable map[uint32]string) (ids []uint64, _ error) {
 	var c check.Fields
-	c.Add(check.UserID("user_id", req.UserId))
-	c.AtMost("ids", len(req.Ids), maxMarkedPerRequest, "entries")
-	if req.All == (len(req.Ids) > 0) {
-		c.Failf("give either ids or all")
+	if c.AtMost("ids", len(texts), maxItemsPerRequest, "entries"); c.Err != nil {
+		return nil, c.Err
 	}
 
-	command := &state.MarkRead{User: req.UserId}
-	_, err := check.Batch(ctx, "ids", req.Ids, req.Unreadable, func(text string) error {
+	_, err := check.Batch(ctx, "ids", texts, unreadable, func(text string) error {
 		id, err := parseItemID(text)
 		if err != nil {
 			return serve.Invalidf("%.64q is not the id of an item", text)
 		}
-		command.Ids = append(command.Ids, id)
+		ids = append(ids, id)
 		return nil
 	})
+	return ids, err
+}
+
+// editItems returns the handler that archives, unarchives or deletes items.
+func (s *service) editItems(action state.EditItems_Action) func(context.Context, *pb.InboxItemsRequest) (*pb.InboxItemsResponse, error) {
+	return func(ctx context.Context, req *pb.InboxItemsRequest) (*pb.InboxItemsResponse, error) {
+		if len(req.Ids) == 0 {
+			return nil, serve.Invalidf("ids is required")
+		}
+
+		ids, err := parseItemIDs(ctx, req.Ids, req.Unreadable)
+		if err := cmp.Or(check.UserID("user_id", req.UserId), err); err != nil {
+			return nil, err
+		}
+
+		command := &state.EditItems{User: req.UserId, Ids: ids, Action: action}
+		head, err := shards.Next[state.InboxHead](ctx, shards.Begin(ctx, s.node), machine.OpEditItems, command)
+		return &pb.InboxItemsResponse{Unread: head.GetUnread()}, err
+	}
+}
+
+func (s *service) markRead(ctx context.Context, req *pb.MarkReadRequest) (*pb.MarkReadResponse, error) {
+	var c check.Fields
+	c.Add(check.UserID("user_id", req.UserId))
+	if req.All == (len(req.Ids) > 0) {
+		c.Failf("give either ids or all")
+	}
+
+	ids, err := parseItemIDs(ctx, req.Ids, req.Unreadable)
 	if err := cmp.Or(c.Err, err); err != nil {
 		return nil, err
 	}
 
+	command := &state.MarkRead{User: req.UserId, Ids: ids}
 	request := shards.Begin(ctx, s.node)
 	if req.All {
 		command.UpTo = math.MaxUint64

@@ -14,6 +14,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/notifications"
 	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/notifications"
+	state "github.com/holdfastdb/holdfast/fsm/types/notifications/notificationstate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/provider"
@@ -46,6 +47,11 @@ var Type = serve.Type{
 	Routes: []serve.Route{
 		{Pattern: "GET /api/v1/users/{user_id}/inbox", Ticket: true},
 		{Pattern: "POST /api/v1/users/{user_id}/inbox/read", Ticket: true},
+		{Pattern: "POST /api/v1/users/{user_id}/inbox/archive", Ticket: true},
+		{Pattern: "POST /api/v1/users/{user_id}/inbox/unarchive", Ticket: true},
+		{Pattern: "POST /api/v1/users/{user_id}/inbox/delete", Ticket: true},
+		{Pattern: "GET /api/v1/users/{user_id}/preferences", Ticket: true},
+		{Pattern: "PUT /api/v1/users/{user_id}/preferences", Ticket: true},
 		{Pattern: "POST /api/v1/notifications/{job_id}/events", Ticket: true},
 		{Pattern: streamRoute, Ticket: true},
 		{Pattern: unsubscribePageRoute}, {Pattern: unsubscribeRoute}, {Pattern: clickRoute}, {Pattern: callbackRoute},
@@ -98,7 +104,7 @@ func open(env serve.Env) (*serve.Service, error) {
 func (s *service) ops() []serve.Op {
 	const providerList = pb.Notifications_ListProviders_FullMethodName
 	userID := (*pb.RecipientRequest).GetUserId
-	pageUserID := (*pb.RecipientPageRequest).GetUserId
+	itemsUserID := (*pb.InboxItemsRequest).GetUserId
 	templateID := (*pb.TemplateRequest).GetTemplateId
 
 	return []serve.Op{
@@ -108,6 +114,8 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("Status", 0, serve.Read, serve.Traffic, s.status).Filtered(),
 		serve.Handled("CancelNotifications", 0, serve.Write, serve.DataChange, s.cancel).Filtered(),
 		serve.Handled("ListOpenJobs", 0, serve.Read, serve.Traffic, s.listOpenJobs).Filtered(),
+		serve.Handled("ListRecipients", 0, serve.Read, serve.DataRead, s.listRecipients).Filtered(),
+		serve.Handled("Resend", 0, serve.Write, serve.DataChange, s.resend).Filtered(),
 		serve.On(serve.Handled("RecordEvent", 0, serve.Write, serve.Traffic, s.recordEvent), (*pb.ReceiptRequest).GetUserId).ReplaysCommands(),
 
 		serve.On(serve.Handled("PutTemplate", 0, serve.Admin, serve.ConfigChange, s.putTemplate), (*pb.Template).GetTemplateId).
@@ -122,14 +130,17 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("GetProfile", 0, serve.Read, serve.DataRead, s.getProfile), userID),
 		serve.On(serve.Handled("PutDevice", 0, serve.Write, serve.Traffic, s.putDevice), (*pb.PushDevice).GetUserId),
 		serve.On(serve.Handled("DeleteDevice", 0, serve.Write, serve.Traffic, s.deleteDevice), (*pb.PushDeviceRequest).GetUserId),
-		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, planPutPreferences), (*pb.PutPreferencesRequest).GetUserId).
+		serve.On(serve.Planned("PutPreferences", 0, serve.Write, serve.DataChange, s.planPutPreferences), (*pb.PutPreferencesRequest).GetUserId).
 			ReplaysCommands(),
 		serve.On(serve.Planned("GetPreferences", 0, serve.Read, serve.Traffic, planGetPreferences), userID),
-		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), pageUserID),
+		serve.On(serve.Planned("Log", 0, serve.Read, serve.DataRead, planLog), (*pb.RecipientPageRequest).GetUserId),
 		serve.On(serve.Handled("Erase", 0, serve.Write, serve.DataChange, s.erase), userID),
 
-		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, planGetInbox), pageUserID),
+		serve.On(serve.Planned("GetInbox", 0, serve.Read, serve.Traffic, s.planGetInbox), (*pb.GetInboxRequest).GetUserId),
 		serve.On(serve.Handled("MarkRead", 0, serve.Write, serve.Traffic, s.markRead), (*pb.MarkReadRequest).GetUserId),
+		serve.On(serve.Handled("ArchiveItems", 0, serve.Write, serve.Traffic, s.editItems(state.EditItems_ARCHIVE)), itemsUserID),
+		serve.On(serve.Handled("UnarchiveItems", 0, serve.Write, serve.Traffic, s.editItems(state.EditItems_UNARCHIVE)), itemsUserID),
+		serve.On(serve.Handled("DeleteItems", 0, serve.Write, serve.Traffic, s.editItems(state.EditItems_DELETE)), itemsUserID),
 		serve.On(serve.Handled("IssueTicket", 0, serve.Write, serve.Traffic, s.issueTicket), (*pb.InboxTicketRequest).GetUserId),
 		serve.On(serve.HTTP(streamRoute, serve.Read, serve.Traffic, s.streams.serve), func(r *http.Request) string { return r.PathValue("user_id") }),
 

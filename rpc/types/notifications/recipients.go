@@ -19,6 +19,7 @@ import (
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/channel"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/shards"
+	"github.com/holdfastdb/holdfast/rpc/types/notifications/tickets"
 	"github.com/holdfastdb/holdfast/rpc/types/notifications/walltime"
 )
 
@@ -182,7 +183,12 @@ func (s *service) getProfile(ctx context.Context, req *pb.RecipientRequest) (*pb
 
 const maxFrequencyCap = 1000
 
-func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.RequestIdentity) (serve.Step, error) {
+func (s *service) planPutPreferences(req *pb.PutPreferencesRequest, who serve.RequestIdentity) (serve.Step, error) {
+	byUser := tickets.IsTicketPrincipal(who.Principal)
+	if byUser && !serve.AllHaveLevel(s.node, machine.ResendLevel) {
+		return serve.Step{}, fmt.Errorf("%w: changing preferences with a ticket", fsm.ErrTooNew)
+	}
+
 	var c check.Fields
 	c.Add(check.UserID("user_id", req.UserId))
 	c.AtMost("preferences", len(req.Preferences), machine.MaxPreferences, "entries")
@@ -190,7 +196,7 @@ func planPutPreferences(req *pb.PutPreferencesRequest, _ serve.RequestIdentity) 
 		c.Failf("preferences is empty, which would change nothing: to remove a preference, send only its category and channel")
 	}
 
-	command := &state.PutPreferences{User: req.UserId}
+	command := &state.PutPreferences{User: req.UserId, ByUser: byUser}
 	for i := 0; i < len(req.Preferences) && c.Err == nil; i++ {
 		p := checkPreference(&c, fmt.Sprintf("preferences[%d]", i), req.Preferences[i])
 		if slices.ContainsFunc(command.Preferences, func(other *pb.Preference) bool { return other.Category == p.Category && other.Channel == p.Channel }) {

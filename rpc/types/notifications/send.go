@@ -39,6 +39,8 @@ const (
 	maxLifetimeSeconds = 21 * 24 * 3600
 	// maxScheduleAhead is how far in the future a job can be scheduled.
 	maxScheduleAhead = 5 * 365 * 24 * time.Hour
+	// maxExpressUsers is the largest number of recipients with which a job overtakes the bulk sends of its priority.
+	maxExpressUsers = 10
 	// maxBehindUTC is the furthest that a time zone can be behind UTC.
 	maxBehindUTC = 12 * time.Hour
 )
@@ -125,6 +127,11 @@ func (s *service) createJob(ctx context.Context, req jobRequest, a *audience) (*
 	if err := s.planJob(ctx, req, j); err != nil {
 		return s.existingJobOrError(ctx, j, err)
 	}
+
+	// The members of a digest must share a queue, whatever the sizes of their jobs.
+	isSmall := a.segment == nil && len(a.users) <= maxExpressUsers
+	j.Plan.Express = isSmall && j.Plan.Digest == 0 && serve.AllHaveLevel(s.node, machine.ResendLevel)
+
 	if err := s.tickets.EnsureKey(ctx); err != nil { // PutTemplate may have been interrupted before it created the signing key
 		return nil, err
 	}

@@ -349,3 +349,10 @@ func TestErasedUserIsNotRecreatedByRetryOrOptOut(t *testing.T) {
 		n.wantError(404, "no profile", "GET", "/users/ann/profile", "")
 	})
 }
+
+func TestOversizedSendNamesTheLimit(t *testing.T) {
+	withInbox(t, func(n *node) {
+		ids := slices.Repeat([]string{strings.Repeat("u", 250)}, 20_000)
+		n.wantError(413, "the limit is 4194304 bytes", "POST", "/notifications/send", `{"template_id": "note", "user_ids": `+jsonOf(ids)+`}`)
+	})
+}

@@ -3,6 +3,7 @@ package notifications
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/http"
 	"sync"
 	"time"
@@ -33,7 +34,7 @@ const (
 // maxUserStreams limits how many streams can be open on a node with the tickets of a single user. A user needs one for each browser tab.
 const maxUserStreams = 32
 
-// streams serves inboxes as server-sent events. Each stream long-polls the leader of its user's shard for new items.
+// streams serves inboxes as server-sent events. Each stream long-polls the leader of its user's shard for changes.
 type streams struct {
 	node     serve.Node
 	draining <-chan struct{}
@@ -95,8 +96,8 @@ func (s *streams) watch(user string) (wakeCh sleep.Wakeup, stop func()) {
 	}
 }
 
-// waitAtLeader handles the long poll at the shard leader, and returns the items that match a ReadInbox request. If there are
-// none, it blocks until items may have arrived or a heartbeat is due, and then returns an empty response.
+// waitAtLeader handles the long poll at the shard leader, and returns the result of a ReadInbox request. If the stream is up to
+// date, it instead blocks until the inbox may have changed or a heartbeat is due, and then returns an empty response.
 func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([]byte, error) {
 	var req state.ReadInbox
 	if err := req.UnmarshalVT(request); err != nil {
@@ -110,7 +111,9 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 	if err != nil {
 		return nil, err
 	}
-	if len(page.Items) > 0 {
+
+	page.Head = cmp.Or(page.Head, &state.InboxHead{}) // distinguishes an empty inbox from an empty response
+	if len(page.Items) > 0 || page.More || (req.Seen != nil && isChanged(req.Seen, page.Head)) {
 		return page.MarshalVT()
 	}
 
@@ -121,6 +124,11 @@ func (s *streams) waitAtLeader(ctx context.Context, _ uint32, request []byte) ([
 	case <-ctx.Done():
 	}
 	return nil, nil
+}
+
+// isChanged reports whether an inbox has changed in a way that its streams announce.
+func isChanged(before, after *state.InboxHead) bool {
+	return before.Last != after.Last || before.Revision != after.Revision || before.Unread != after.Unread
 }
 
 func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
@@ -134,7 +142,7 @@ func (s *streams) serve(w http.ResponseWriter, r *http.Request) error {
 	return err
 }
 
-// stream writes new inbox items to w until the client disconnects, the node drains or maxStreamDuration has passed.
+// stream writes the events of an inbox to w until the client disconnects, the node drains or maxStreamDuration has passed.
 func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	req, err := s.initialQuery(r)
 	if err != nil {
@@ -155,35 +163,59 @@ func (s *streams) stream(w http.ResponseWriter, r *http.Request) error {
 	defer stop()
 
 	events := sse.Start(w)
-	events.SetLastEventID(req.Id)
+	// The client may have missed changes while it was disconnected, so every stream starts with this event. It also gives the client
+	// an id to resume from.
+	sendChanged(events, req)
 
 	for r.Method != http.MethodHead && events.Flush() == nil {
-		items, err := s.next(ctx, req)
+		page, err := s.next(ctx, req)
 		if err != nil {
 			break // the client reconnects, and sees the error then if it persists
 		}
-		if len(items) == 0 {
-			events.SendHeartbeat()
-		}
-
-		for _, item := range items {
-			data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // cannot fail: the strings are valid UTF-8
-			events.Send(item.Id, string(data))
-			req.Id = item.Id
-		}
+		sendPage(events, req, page)
 	}
 
 	return nil
 }
 
-// initialQuery returns the query for a stream's first items: those after Last-Event-ID or, without that header, only new ones.
+// sendPage writes the events for the result of a long poll, and advances req past it.
+func sendPage(events *sse.Stream, req *state.ReadInbox, page *state.InboxPage) {
+	if page.Head == nil {
+		events.SendHeartbeat()
+		return
+	}
+
+	for _, item := range page.Items {
+		data, _ := protojson.MarshalOptions{UseProtoNames: true, EmitUnpopulated: true}.Marshal(showItem(item)) // cannot fail: the strings are valid UTF-8
+		events.Send(item.Id, string(data))
+	}
+
+	req.Id = max(req.Id, scannedTo(page))
+	if isChanged(req.Seen, page.Head) {
+		req.Seen = page.Head
+		sendChanged(events, req)
+	}
+}
+
+// sendChanged writes the event that makes a client reload the items that it shows. It carries the state instead of a delta, so a lost or
+// repeated event cannot make the client's unread count drift.
+func sendChanged(events *sse.Stream, req *state.ReadInbox) {
+	events.SendTyped("changed", req.Id, fmt.Sprintf(`{"unread":%d}`, req.Seen.Unread))
+}
+
+// initialQuery returns the query for a stream's first items: those after the client's last event id or, without one, only new ones.
 func (s *streams) initialQuery(r *http.Request) (*state.ReadInbox, error) {
-	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPageSize}
+	req := &state.ReadInbox{User: r.PathValue("user_id"), Newer: true, Limit: streamPageSize, Folder: state.ReadInbox_INBOX}
 	if err := check.UserID("user_id", req.User); err != nil {
 		return nil, err
 	}
-	if r.URL.RawQuery != "" {
-		return nil, serve.Invalidf("the stream takes no parameter but ticket: resume it with the header Last-Event-ID")
+
+	// Polyfills of EventSource resume with a parameter, because the header would need a CORS preflight.
+	query := r.URL.Query()
+	lastEventID := cmp.Or(r.Header.Get("Last-Event-ID"), query.Get("lastEventId"))
+	query.Del("lastEventId")
+	if len(query) > 0 {
+		return nil, serve.Invalidf("the stream takes no parameters but ticket and lastEventId")
 	}
 
 	newest, err := shards.Do[state.InboxPage](r.Context(), s.node, machine.OpInbox, &state.ReadInbox{User: req.User})
@@ -191,19 +223,20 @@ func (s *streams) initialQuery(r *http.Request) (*state.ReadInbox, error) {
 		return nil, err
 	}
 
-	req.Id = newest.Head.GetLast()
-	if text := r.Header.Get("Last-Event-ID"); text != "" {
-		seen, err := parseItemID(text)
+	req.Seen = cmp.Or(newest.Head, &state.InboxHead{})
+	req.Id = req.Seen.Last
+	if lastEventID != "" {
+		seen, err := parseItemID(lastEventID)
 		if err != nil {
-			return nil, serve.Invalidf("Last-Event-ID %.64q is not the id of an item", text)
+			return nil, serve.Invalidf("the last event id %.64q is not the id of an item", lastEventID)
 		}
 		req.Id = min(req.Id, seen) // after a restore, the client's id can be ahead of the inbox, which will reuse those ids
 	}
 	return req, nil
 }
 
-// next long-polls for the items that match a query. It may return none.
-func (s *streams) next(ctx context.Context, req *state.ReadInbox) ([]*state.InboxEntry, error) {
+// next long-polls for the result of a query. The page has no head if the poll has ended without a result.
+func (s *streams) next(ctx context.Context, req *state.ReadInbox) (*state.InboxPage, error) {
 	shard, err := serve.ShardAt(s.node, routing.Slot(req.User))
 	if err != nil {
 		return nil, err
@@ -217,7 +250,6 @@ func (s *streams) next(ctx context.Context, req *state.ReadInbox) ([]*state.Inbo
 		return nil, err
 	}
 
-	var page state.InboxPage
-	err = page.UnmarshalVT(body)
-	return page.Items, err
+	page := &state.InboxPage{}
+	return page, page.UnmarshalVT(body)
 }

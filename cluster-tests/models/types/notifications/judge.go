@@ -110,7 +110,7 @@ func (l *load) read(ctx context.Context, c *client.Client, u *user) (o outcome, 
 		}
 	}
 
-	inbox, err := client.Collect(api.ListInbox(ctx, u.id))
+	inbox, err := client.Collect(api.ListInbox(ctx, u.id, nil))
 	if err != nil {
 		return o, err
 	}

@@ -92,6 +92,104 @@ func (Receipt_Type) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{45, 0}
 }
 
+type ReadInbox_Folder int32
+
+const (
+	ReadInbox_ALL     ReadInbox_Folder = 0
+	ReadInbox_INBOX   ReadInbox_Folder = 1
+	ReadInbox_ARCHIVE ReadInbox_Folder = 2
+)
+
+// Enum value maps for ReadInbox_Folder.
+var (
+	ReadInbox_Folder_name = map[int32]string{
+		0: "ALL",
+		1: "INBOX",
+		2: "ARCHIVE",
+	}
+	ReadInbox_Folder_value = map[string]int32{
+		"ALL":     0,
+		"INBOX":   1,
+		"ARCHIVE": 2,
+	}
+)
+
+func (x ReadInbox_Folder) Enum() *ReadInbox_Folder {
+	p := new(ReadInbox_Folder)
+	*p = x
+	return p
+}
+
+func (x ReadInbox_Folder) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (ReadInbox_Folder) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_notificationstate_v1_ops_proto_enumTypes[1].Descriptor()
+}
+
+func (ReadInbox_Folder) Type() protoreflect.EnumType {
+	return &file_holdfast_notificationstate_v1_ops_proto_enumTypes[1]
+}
+
+func (x ReadInbox_Folder) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use ReadInbox_Folder.Descriptor instead.
+func (ReadInbox_Folder) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{48, 0}
+}
+
+type EditItems_Action int32
+
+const (
+	EditItems_ARCHIVE   EditItems_Action = 0
+	EditItems_UNARCHIVE EditItems_Action = 1
+	EditItems_DELETE    EditItems_Action = 2
+)
+
+// Enum value maps for EditItems_Action.
+var (
+	EditItems_Action_name = map[int32]string{
+		0: "ARCHIVE",
+		1: "UNARCHIVE",
+		2: "DELETE",
+	}
+	EditItems_Action_value = map[string]int32{
+		"ARCHIVE":   0,
+		"UNARCHIVE": 1,
+		"DELETE":    2,
+	}
+)
+
+func (x EditItems_Action) Enum() *EditItems_Action {
+	p := new(EditItems_Action)
+	*p = x
+	return p
+}
+
+func (x EditItems_Action) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (EditItems_Action) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_notificationstate_v1_ops_proto_enumTypes[2].Descriptor()
+}
+
+func (EditItems_Action) Type() protoreflect.EnumType {
+	return &file_holdfast_notificationstate_v1_ops_proto_enumTypes[2]
+}
+
+func (x EditItems_Action) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use EditItems_Action.Descriptor instead.
+func (EditItems_Action) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{50, 0}
+}
+
 type PutTemplate struct {
 	state         protoimpl.MessageState  `protogen:"open.v1"`
 	Template      *notifications.Template `protobuf:"bytes,1,opt,name=template,proto3" json:"template,omitempty"`
@@ -290,7 +388,9 @@ type PutPreferences struct {
 	User        string                      `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
 	Preferences []*notifications.Preference `protobuf:"bytes,2,rep,name=preferences,proto3" json:"preferences,omitempty"`
 	// Only disable these categories and channels, and keep their existing settings.
-	OptOut        bool `protobuf:"varint,3,opt,name=opt_out,json=optOut,proto3" json:"opt_out,omitempty"`
+	OptOut bool `protobuf:"varint,3,opt,name=opt_out,json=optOut,proto3" json:"opt_out,omitempty"`
+	// The change comes from the user's ticket, and so must not affect frequency caps. From feature level 18 on.
+	ByUser        bool `protobuf:"varint,4,opt,name=by_user,json=byUser,proto3" json:"by_user,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -342,6 +442,13 @@ func (x *PutPreferences) GetPreferences() []*notifications.Preference {
 func (x *PutPreferences) GetOptOut() bool {
 	if x != nil {
 		return x.OptOut
+	}
+	return false
+}
+
+func (x *PutPreferences) GetByUser() bool {
+	if x != nil {
+		return x.ByUser
 	}
 	return false
 }
@@ -3026,11 +3133,15 @@ func (x *Log) GetNext() []byte {
 // ReadInbox returns inbox items. If newer is set, it returns the items after id, oldest first. Otherwise it returns the items
 // before id, newest first; an id of 0 starts at the newest item.
 type ReadInbox struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
-	Id            uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
-	Newer         bool                   `protobuf:"varint,3,opt,name=newer,proto3" json:"newer,omitempty"`
-	Limit         uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	state      protoimpl.MessageState `protogen:"open.v1"`
+	User       string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	Id         uint64                 `protobuf:"varint,2,opt,name=id,proto3" json:"id,omitempty"`
+	Newer      bool                   `protobuf:"varint,3,opt,name=newer,proto3" json:"newer,omitempty"`
+	Limit      uint32                 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	Folder     ReadInbox_Folder       `protobuf:"varint,5,opt,name=folder,proto3,enum=holdfast.notificationstate.v1.ReadInbox_Folder" json:"folder,omitempty"`
+	OnlyUnread bool                   `protobuf:"varint,6,opt,name=only_unread,json=onlyUnread,proto3" json:"only_unread,omitempty"`
+	// For a long poll: return as soon as the inbox's head differs from this one, even if there are no items.
+	Seen          *InboxHead `protobuf:"bytes,7,opt,name=seen,proto3" json:"seen,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3093,11 +3204,34 @@ func (x *ReadInbox) GetLimit() uint32 {
 	return 0
 }
 
+func (x *ReadInbox) GetFolder() ReadInbox_Folder {
+	if x != nil {
+		return x.Folder
+	}
+	return ReadInbox_ALL
+}
+
+func (x *ReadInbox) GetOnlyUnread() bool {
+	if x != nil {
+		return x.OnlyUnread
+	}
+	return false
+}
+
+func (x *ReadInbox) GetSeen() *InboxHead {
+	if x != nil {
+		return x.Seen
+	}
+	return nil
+}
+
 type InboxPage struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Items         []*InboxEntry          `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
-	Head          *InboxHead             `protobuf:"bytes,2,opt,name=head,proto3" json:"head,omitempty"`
-	More          bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Items []*InboxEntry          `protobuf:"bytes,1,rep,name=items,proto3" json:"items,omitempty"`
+	Head  *InboxHead             `protobuf:"bytes,2,opt,name=head,proto3" json:"head,omitempty"`
+	More  bool                   `protobuf:"varint,3,opt,name=more,proto3" json:"more,omitempty"`
+	// The id that was examined last, from which the next page continues. Nodes below feature level 18 do not set it.
+	ScannedTo     uint64 `protobuf:"varint,4,opt,name=scanned_to,json=scannedTo,proto3" json:"scanned_to,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3153,6 +3287,350 @@ func (x *InboxPage) GetMore() bool {
 	return false
 }
 
+func (x *InboxPage) GetScannedTo() uint64 {
+	if x != nil {
+		return x.ScannedTo
+	}
+	return 0
+}
+
+// EditItems archives, unarchives or deletes inbox items. Ids without an item are ignored.
+type EditItems struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	User          string                 `protobuf:"bytes,1,opt,name=user,proto3" json:"user,omitempty"`
+	Ids           []uint64               `protobuf:"varint,2,rep,packed,name=ids,proto3" json:"ids,omitempty"`
+	Action        EditItems_Action       `protobuf:"varint,3,opt,name=action,proto3,enum=holdfast.notificationstate.v1.EditItems_Action" json:"action,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EditItems) Reset() {
+	*x = EditItems{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EditItems) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EditItems) ProtoMessage() {}
+
+func (x *EditItems) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EditItems.ProtoReflect.Descriptor instead.
+func (*EditItems) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *EditItems) GetUser() string {
+	if x != nil {
+		return x.User
+	}
+	return ""
+}
+
+func (x *EditItems) GetIds() []uint64 {
+	if x != nil {
+		return x.Ids
+	}
+	return nil
+}
+
+func (x *EditItems) GetAction() EditItems_Action {
+	if x != nil {
+		return x.Action
+	}
+	return EditItems_ARCHIVE
+}
+
+// FindRecipients scans a bounded part of a job's recipients in one shard, starting at the cursor.
+type FindRecipients struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Job   []byte                 `protobuf:"bytes,1,opt,name=job,proto3" json:"job,omitempty"`
+	// The user of a single-user job, which has no index.
+	OnlyUser string  `protobuf:"bytes,2,opt,name=only_user,json=onlyUser,proto3" json:"only_user,omitempty"`
+	Cursor   *Cursor `protobuf:"bytes,3,opt,name=cursor,proto3" json:"cursor,omitempty"`
+	// Patterns that a user's id must match. Empty matches all users.
+	Owners []string `protobuf:"bytes,4,rep,name=owners,proto3" json:"owners,omitempty"`
+	// A recipient matches if a delivery has this channel and one of these states. Empty values match all deliveries.
+	Channel string  `protobuf:"bytes,5,opt,name=channel,proto3" json:"channel,omitempty"`
+	States  []State `protobuf:"varint,6,rep,packed,name=states,proto3,enum=holdfast.notificationstate.v1.State" json:"states,omitempty"`
+	Limit   uint32  `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
+	// Also match the notifications that the Resend with this id has already changed.
+	Resend        uint64 `protobuf:"fixed64,8,opt,name=resend,proto3" json:"resend,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FindRecipients) Reset() {
+	*x = FindRecipients{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FindRecipients) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FindRecipients) ProtoMessage() {}
+
+func (x *FindRecipients) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FindRecipients.ProtoReflect.Descriptor instead.
+func (*FindRecipients) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *FindRecipients) GetJob() []byte {
+	if x != nil {
+		return x.Job
+	}
+	return nil
+}
+
+func (x *FindRecipients) GetOnlyUser() string {
+	if x != nil {
+		return x.OnlyUser
+	}
+	return ""
+}
+
+func (x *FindRecipients) GetCursor() *Cursor {
+	if x != nil {
+		return x.Cursor
+	}
+	return nil
+}
+
+func (x *FindRecipients) GetOwners() []string {
+	if x != nil {
+		return x.Owners
+	}
+	return nil
+}
+
+func (x *FindRecipients) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *FindRecipients) GetStates() []State {
+	if x != nil {
+		return x.States
+	}
+	return nil
+}
+
+func (x *FindRecipients) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *FindRecipients) GetResend() uint64 {
+	if x != nil {
+		return x.Resend
+	}
+	return 0
+}
+
+type FoundRecipients struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only their users, ids and matching deliveries.
+	Notifications []*Notification `protobuf:"bytes,1,rep,name=notifications,proto3" json:"notifications,omitempty"`
+	// Absent if the shard has no further recipients.
+	Next          *Cursor `protobuf:"bytes,2,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FoundRecipients) Reset() {
+	*x = FoundRecipients{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FoundRecipients) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FoundRecipients) ProtoMessage() {}
+
+func (x *FoundRecipients) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FoundRecipients.ProtoReflect.Descriptor instead.
+func (*FoundRecipients) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *FoundRecipients) GetNotifications() []*Notification {
+	if x != nil {
+		return x.Notifications
+	}
+	return nil
+}
+
+func (x *FoundRecipients) GetNext() *Cursor {
+	if x != nil {
+		return x.Next
+	}
+	return nil
+}
+
+// Resend restarts the failed deliveries of notifications.
+type Resend struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the client's request. A notification is restarted at most once for an id.
+	Id uint64 `protobuf:"fixed64,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Only their users and ids.
+	Notifications []*Notification `protobuf:"bytes,2,rep,name=notifications,proto3" json:"notifications,omitempty"`
+	// Empty means all channels.
+	Channel        string `protobuf:"bytes,3,opt,name=channel,proto3" json:"channel,omitempty"`
+	IncludeUnknown bool   `protobuf:"varint,4,opt,name=include_unknown,json=includeUnknown,proto3" json:"include_unknown,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Resend) Reset() {
+	*x = Resend{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[53]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Resend) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Resend) ProtoMessage() {}
+
+func (x *Resend) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[53]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Resend.ProtoReflect.Descriptor instead.
+func (*Resend) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{53}
+}
+
+func (x *Resend) GetId() uint64 {
+	if x != nil {
+		return x.Id
+	}
+	return 0
+}
+
+func (x *Resend) GetNotifications() []*Notification {
+	if x != nil {
+		return x.Notifications
+	}
+	return nil
+}
+
+func (x *Resend) GetChannel() string {
+	if x != nil {
+		return x.Channel
+	}
+	return ""
+}
+
+func (x *Resend) GetIncludeUnknown() bool {
+	if x != nil {
+		return x.IncludeUnknown
+	}
+	return false
+}
+
+type Resent struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// How many of the notifications were restarted for the id, by this command or by an earlier one.
+	Count         uint32 `protobuf:"varint,1,opt,name=count,proto3" json:"count,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Resent) Reset() {
+	*x = Resent{}
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[54]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Resent) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Resent) ProtoMessage() {}
+
+func (x *Resent) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[54]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Resent.ProtoReflect.Descriptor instead.
+func (*Resent) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{54}
+}
+
+func (x *Resent) GetCount() uint32 {
+	if x != nil {
+		return x.Count
+	}
+	return 0
+}
+
 // MarkRead marks items as read: those listed in ids, or the oldest unread items up to the id up_to.
 type MarkRead struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -3165,7 +3643,7 @@ type MarkRead struct {
 
 func (x *MarkRead) Reset() {
 	*x = MarkRead{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3177,7 +3655,7 @@ func (x *MarkRead) String() string {
 func (*MarkRead) ProtoMessage() {}
 
 func (x *MarkRead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[50]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3190,7 +3668,7 @@ func (x *MarkRead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MarkRead.ProtoReflect.Descriptor instead.
 func (*MarkRead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{50}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *MarkRead) GetUser() string {
@@ -3224,7 +3702,7 @@ type ReadDays struct {
 
 func (x *ReadDays) Reset() {
 	*x = ReadDays{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3236,7 +3714,7 @@ func (x *ReadDays) String() string {
 func (*ReadDays) ProtoMessage() {}
 
 func (x *ReadDays) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[51]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3249,7 +3727,7 @@ func (x *ReadDays) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadDays.ProtoReflect.Descriptor instead.
 func (*ReadDays) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{51}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{56}
 }
 
 func (x *ReadDays) GetTemplate() string {
@@ -3277,7 +3755,7 @@ type Days struct {
 
 func (x *Days) Reset() {
 	*x = Days{}
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[57]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3289,7 +3767,7 @@ func (x *Days) String() string {
 func (*Days) ProtoMessage() {}
 
 func (x *Days) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[52]
+	mi := &file_holdfast_notificationstate_v1_ops_proto_msgTypes[57]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3302,7 +3780,7 @@ func (x *Days) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Days.ProtoReflect.Descriptor instead.
 func (*Days) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{52}
+	return file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP(), []int{57}
 }
 
 func (x *Days) GetDays() []*Totals {
@@ -3334,11 +3812,12 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\n" +
 	"PutProfile\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12@\n" +
-	"\aprofile\x18\x02 \x01(\v2&.holdfast.notificationstate.v1.ContactR\aprofile\"\x86\x01\n" +
+	"\aprofile\x18\x02 \x01(\v2&.holdfast.notificationstate.v1.ContactR\aprofile\"\x9f\x01\n" +
 	"\x0ePutPreferences\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12G\n" +
 	"\vpreferences\x18\x02 \x03(\v2%.holdfast.notifications.v1.PreferenceR\vpreferences\x12\x17\n" +
-	"\aopt_out\x18\x03 \x01(\bR\x06optOut\"`\n" +
+	"\aopt_out\x18\x03 \x01(\bR\x06optOut\x12\x17\n" +
+	"\aby_user\x18\x04 \x01(\bR\x06byUser\"`\n" +
 	"\vStageDevice\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12=\n" +
 	"\x06device\x18\x02 \x01(\v2%.holdfast.notificationstate.v1.DeviceR\x06device\"a\n" +
@@ -3528,16 +4007,54 @@ const file_holdfast_notificationstate_v1_ops_proto_rawDesc = "" +
 	"\rown_variables\x18\x04 \x01(\bR\fownVariables\"l\n" +
 	"\x03Log\x12Q\n" +
 	"\rnotifications\x18\x01 \x03(\v2+.holdfast.notificationstate.v1.NotificationR\rnotifications\x12\x12\n" +
-	"\x04next\x18\x02 \x01(\fR\x04next\"[\n" +
+	"\x04next\x18\x02 \x01(\fR\x04next\"\xae\x02\n" +
 	"\tReadInbox\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\x04R\x02id\x12\x14\n" +
 	"\x05newer\x18\x03 \x01(\bR\x05newer\x12\x14\n" +
-	"\x05limit\x18\x04 \x01(\rR\x05limit\"\x9e\x01\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\x12G\n" +
+	"\x06folder\x18\x05 \x01(\x0e2/.holdfast.notificationstate.v1.ReadInbox.FolderR\x06folder\x12\x1f\n" +
+	"\vonly_unread\x18\x06 \x01(\bR\n" +
+	"onlyUnread\x12<\n" +
+	"\x04seen\x18\a \x01(\v2(.holdfast.notificationstate.v1.InboxHeadR\x04seen\")\n" +
+	"\x06Folder\x12\a\n" +
+	"\x03ALL\x10\x00\x12\t\n" +
+	"\x05INBOX\x10\x01\x12\v\n" +
+	"\aARCHIVE\x10\x02\"\xbd\x01\n" +
 	"\tInboxPage\x12?\n" +
 	"\x05items\x18\x01 \x03(\v2).holdfast.notificationstate.v1.InboxEntryR\x05items\x12<\n" +
 	"\x04head\x18\x02 \x01(\v2(.holdfast.notificationstate.v1.InboxHeadR\x04head\x12\x12\n" +
-	"\x04more\x18\x03 \x01(\bR\x04more\"E\n" +
+	"\x04more\x18\x03 \x01(\bR\x04more\x12\x1d\n" +
+	"\n" +
+	"scanned_to\x18\x04 \x01(\x04R\tscannedTo\"\xac\x01\n" +
+	"\tEditItems\x12\x12\n" +
+	"\x04user\x18\x01 \x01(\tR\x04user\x12\x10\n" +
+	"\x03ids\x18\x02 \x03(\x04R\x03ids\x12G\n" +
+	"\x06action\x18\x03 \x01(\x0e2/.holdfast.notificationstate.v1.EditItems.ActionR\x06action\"0\n" +
+	"\x06Action\x12\v\n" +
+	"\aARCHIVE\x10\x00\x12\r\n" +
+	"\tUNARCHIVE\x10\x01\x12\n" +
+	"\n" +
+	"\x06DELETE\x10\x02\"\x9c\x02\n" +
+	"\x0eFindRecipients\x12\x10\n" +
+	"\x03job\x18\x01 \x01(\fR\x03job\x12\x1b\n" +
+	"\tonly_user\x18\x02 \x01(\tR\bonlyUser\x12=\n" +
+	"\x06cursor\x18\x03 \x01(\v2%.holdfast.notificationstate.v1.CursorR\x06cursor\x12\x16\n" +
+	"\x06owners\x18\x04 \x03(\tR\x06owners\x12\x18\n" +
+	"\achannel\x18\x05 \x01(\tR\achannel\x12<\n" +
+	"\x06states\x18\x06 \x03(\x0e2$.holdfast.notificationstate.v1.StateR\x06states\x12\x14\n" +
+	"\x05limit\x18\a \x01(\rR\x05limit\x12\x16\n" +
+	"\x06resend\x18\b \x01(\x06R\x06resend\"\x9f\x01\n" +
+	"\x0fFoundRecipients\x12Q\n" +
+	"\rnotifications\x18\x01 \x03(\v2+.holdfast.notificationstate.v1.NotificationR\rnotifications\x129\n" +
+	"\x04next\x18\x02 \x01(\v2%.holdfast.notificationstate.v1.CursorR\x04next\"\xae\x01\n" +
+	"\x06Resend\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\x06R\x02id\x12Q\n" +
+	"\rnotifications\x18\x02 \x03(\v2+.holdfast.notificationstate.v1.NotificationR\rnotifications\x12\x18\n" +
+	"\achannel\x18\x03 \x01(\tR\achannel\x12'\n" +
+	"\x0finclude_unknown\x18\x04 \x01(\bR\x0eincludeUnknown\"\x1e\n" +
+	"\x06Resent\x12\x14\n" +
+	"\x05count\x18\x01 \x01(\rR\x05count\"E\n" +
 	"\bMarkRead\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x10\n" +
 	"\x03ids\x18\x02 \x03(\x04R\x03ids\x12\x13\n" +
@@ -3561,129 +4078,144 @@ func file_holdfast_notificationstate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_notificationstate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 53)
+var file_holdfast_notificationstate_v1_ops_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_holdfast_notificationstate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 58)
 var file_holdfast_notificationstate_v1_ops_proto_goTypes = []any{
 	(Receipt_Type)(0),                // 0: holdfast.notificationstate.v1.Receipt.Type
-	(*PutTemplate)(nil),              // 1: holdfast.notificationstate.v1.PutTemplate
-	(*TemplateRef)(nil),              // 2: holdfast.notificationstate.v1.TemplateRef
-	(*UserRef)(nil),                  // 3: holdfast.notificationstate.v1.UserRef
-	(*PutProfile)(nil),               // 4: holdfast.notificationstate.v1.PutProfile
-	(*PutPreferences)(nil),           // 5: holdfast.notificationstate.v1.PutPreferences
-	(*StageDevice)(nil),              // 6: holdfast.notificationstate.v1.StageDevice
-	(*Staged)(nil),                   // 7: holdfast.notificationstate.v1.Staged
-	(*DeviceRef)(nil),                // 8: holdfast.notificationstate.v1.DeviceRef
-	(*Dropped)(nil),                  // 9: holdfast.notificationstate.v1.Dropped
-	(*Claim)(nil),                    // 10: holdfast.notificationstate.v1.Claim
-	(*Suppressions)(nil),             // 11: holdfast.notificationstate.v1.Suppressions
-	(*FindSuppressions)(nil),         // 12: holdfast.notificationstate.v1.FindSuppressions
-	(*SuppressionLookup)(nil),        // 13: holdfast.notificationstate.v1.SuppressionLookup
-	(*FoundSuppressions)(nil),        // 14: holdfast.notificationstate.v1.FoundSuppressions
-	(*Lift)(nil),                     // 15: holdfast.notificationstate.v1.Lift
-	(*Lifted)(nil),                   // 16: holdfast.notificationstate.v1.Lifted
-	(*LiftInProfile)(nil),            // 17: holdfast.notificationstate.v1.LiftInProfile
-	(*FindRecipient)(nil),            // 18: holdfast.notificationstate.v1.FindRecipient
-	(*CreateJob)(nil),                // 19: holdfast.notificationstate.v1.CreateJob
-	(*StorePages)(nil),               // 20: holdfast.notificationstate.v1.StorePages
-	(*JobRef)(nil),                   // 21: holdfast.notificationstate.v1.JobRef
-	(*JobState)(nil),                 // 22: holdfast.notificationstate.v1.JobState
-	(*FanOut)(nil),                   // 23: holdfast.notificationstate.v1.FanOut
-	(*FannedOut)(nil),                // 24: holdfast.notificationstate.v1.FannedOut
-	(*Unlist)(nil),                   // 25: holdfast.notificationstate.v1.Unlist
-	(*Advance)(nil),                  // 26: holdfast.notificationstate.v1.Advance
-	(*FindUsers)(nil),                // 27: holdfast.notificationstate.v1.FindUsers
-	(*FoundUsers)(nil),               // 28: holdfast.notificationstate.v1.FoundUsers
-	(*FindWork)(nil),                 // 29: holdfast.notificationstate.v1.FindWork
-	(*FoundWork)(nil),                // 30: holdfast.notificationstate.v1.FoundWork
-	(*Work)(nil),                     // 31: holdfast.notificationstate.v1.Work
-	(*Lanes)(nil),                    // 32: holdfast.notificationstate.v1.Lanes
-	(*ListJobs)(nil),                 // 33: holdfast.notificationstate.v1.ListJobs
-	(*Jobs)(nil),                     // 34: holdfast.notificationstate.v1.Jobs
-	(*FindWaiting)(nil),              // 35: holdfast.notificationstate.v1.FindWaiting
-	(*Waiting)(nil),                  // 36: holdfast.notificationstate.v1.Waiting
-	(*WaitingJob)(nil),               // 37: holdfast.notificationstate.v1.WaitingJob
-	(*Target)(nil),                   // 38: holdfast.notificationstate.v1.Target
-	(*Step)(nil),                     // 39: holdfast.notificationstate.v1.Step
-	(*Postpone)(nil),                 // 40: holdfast.notificationstate.v1.Postpone
-	(*Begin)(nil),                    // 41: holdfast.notificationstate.v1.Begin
-	(*End)(nil),                      // 42: holdfast.notificationstate.v1.End
-	(*Stepped)(nil),                  // 43: holdfast.notificationstate.v1.Stepped
-	(*Report)(nil),                   // 44: holdfast.notificationstate.v1.Report
-	(*Gone)(nil),                     // 45: holdfast.notificationstate.v1.Gone
-	(*Receipt)(nil),                  // 46: holdfast.notificationstate.v1.Receipt
-	(*ReadLog)(nil),                  // 47: holdfast.notificationstate.v1.ReadLog
-	(*Log)(nil),                      // 48: holdfast.notificationstate.v1.Log
-	(*ReadInbox)(nil),                // 49: holdfast.notificationstate.v1.ReadInbox
-	(*InboxPage)(nil),                // 50: holdfast.notificationstate.v1.InboxPage
-	(*MarkRead)(nil),                 // 51: holdfast.notificationstate.v1.MarkRead
-	(*ReadDays)(nil),                 // 52: holdfast.notificationstate.v1.ReadDays
-	(*Days)(nil),                     // 53: holdfast.notificationstate.v1.Days
-	(*notifications.Template)(nil),   // 54: holdfast.notifications.v1.Template
-	(*Contact)(nil),                  // 55: holdfast.notificationstate.v1.Contact
-	(*notifications.Preference)(nil), // 56: holdfast.notifications.v1.Preference
-	(*Device)(nil),                   // 57: holdfast.notificationstate.v1.Device
-	(*Owner)(nil),                    // 58: holdfast.notificationstate.v1.Owner
-	(*Suppression)(nil),              // 59: holdfast.notificationstate.v1.Suppression
-	(*Job)(nil),                      // 60: holdfast.notificationstate.v1.Job
-	(*Page)(nil),                     // 61: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 62: holdfast.notificationstate.v1.Totals
-	(*Plan)(nil),                     // 63: holdfast.notificationstate.v1.Plan
-	(*Cursor)(nil),                   // 64: holdfast.notificationstate.v1.Cursor
-	(*Audience)(nil),                 // 65: holdfast.notificationstate.v1.Audience
-	(*Notification)(nil),             // 66: holdfast.notificationstate.v1.Notification
-	(*User)(nil),                     // 67: holdfast.notificationstate.v1.User
-	(*InboxEntry)(nil),               // 68: holdfast.notificationstate.v1.InboxEntry
-	(State)(0),                       // 69: holdfast.notificationstate.v1.State
-	(*InboxHead)(nil),                // 70: holdfast.notificationstate.v1.InboxHead
+	(ReadInbox_Folder)(0),            // 1: holdfast.notificationstate.v1.ReadInbox.Folder
+	(EditItems_Action)(0),            // 2: holdfast.notificationstate.v1.EditItems.Action
+	(*PutTemplate)(nil),              // 3: holdfast.notificationstate.v1.PutTemplate
+	(*TemplateRef)(nil),              // 4: holdfast.notificationstate.v1.TemplateRef
+	(*UserRef)(nil),                  // 5: holdfast.notificationstate.v1.UserRef
+	(*PutProfile)(nil),               // 6: holdfast.notificationstate.v1.PutProfile
+	(*PutPreferences)(nil),           // 7: holdfast.notificationstate.v1.PutPreferences
+	(*StageDevice)(nil),              // 8: holdfast.notificationstate.v1.StageDevice
+	(*Staged)(nil),                   // 9: holdfast.notificationstate.v1.Staged
+	(*DeviceRef)(nil),                // 10: holdfast.notificationstate.v1.DeviceRef
+	(*Dropped)(nil),                  // 11: holdfast.notificationstate.v1.Dropped
+	(*Claim)(nil),                    // 12: holdfast.notificationstate.v1.Claim
+	(*Suppressions)(nil),             // 13: holdfast.notificationstate.v1.Suppressions
+	(*FindSuppressions)(nil),         // 14: holdfast.notificationstate.v1.FindSuppressions
+	(*SuppressionLookup)(nil),        // 15: holdfast.notificationstate.v1.SuppressionLookup
+	(*FoundSuppressions)(nil),        // 16: holdfast.notificationstate.v1.FoundSuppressions
+	(*Lift)(nil),                     // 17: holdfast.notificationstate.v1.Lift
+	(*Lifted)(nil),                   // 18: holdfast.notificationstate.v1.Lifted
+	(*LiftInProfile)(nil),            // 19: holdfast.notificationstate.v1.LiftInProfile
+	(*FindRecipient)(nil),            // 20: holdfast.notificationstate.v1.FindRecipient
+	(*CreateJob)(nil),                // 21: holdfast.notificationstate.v1.CreateJob
+	(*StorePages)(nil),               // 22: holdfast.notificationstate.v1.StorePages
+	(*JobRef)(nil),                   // 23: holdfast.notificationstate.v1.JobRef
+	(*JobState)(nil),                 // 24: holdfast.notificationstate.v1.JobState
+	(*FanOut)(nil),                   // 25: holdfast.notificationstate.v1.FanOut
+	(*FannedOut)(nil),                // 26: holdfast.notificationstate.v1.FannedOut
+	(*Unlist)(nil),                   // 27: holdfast.notificationstate.v1.Unlist
+	(*Advance)(nil),                  // 28: holdfast.notificationstate.v1.Advance
+	(*FindUsers)(nil),                // 29: holdfast.notificationstate.v1.FindUsers
+	(*FoundUsers)(nil),               // 30: holdfast.notificationstate.v1.FoundUsers
+	(*FindWork)(nil),                 // 31: holdfast.notificationstate.v1.FindWork
+	(*FoundWork)(nil),                // 32: holdfast.notificationstate.v1.FoundWork
+	(*Work)(nil),                     // 33: holdfast.notificationstate.v1.Work
+	(*Lanes)(nil),                    // 34: holdfast.notificationstate.v1.Lanes
+	(*ListJobs)(nil),                 // 35: holdfast.notificationstate.v1.ListJobs
+	(*Jobs)(nil),                     // 36: holdfast.notificationstate.v1.Jobs
+	(*FindWaiting)(nil),              // 37: holdfast.notificationstate.v1.FindWaiting
+	(*Waiting)(nil),                  // 38: holdfast.notificationstate.v1.Waiting
+	(*WaitingJob)(nil),               // 39: holdfast.notificationstate.v1.WaitingJob
+	(*Target)(nil),                   // 40: holdfast.notificationstate.v1.Target
+	(*Step)(nil),                     // 41: holdfast.notificationstate.v1.Step
+	(*Postpone)(nil),                 // 42: holdfast.notificationstate.v1.Postpone
+	(*Begin)(nil),                    // 43: holdfast.notificationstate.v1.Begin
+	(*End)(nil),                      // 44: holdfast.notificationstate.v1.End
+	(*Stepped)(nil),                  // 45: holdfast.notificationstate.v1.Stepped
+	(*Report)(nil),                   // 46: holdfast.notificationstate.v1.Report
+	(*Gone)(nil),                     // 47: holdfast.notificationstate.v1.Gone
+	(*Receipt)(nil),                  // 48: holdfast.notificationstate.v1.Receipt
+	(*ReadLog)(nil),                  // 49: holdfast.notificationstate.v1.ReadLog
+	(*Log)(nil),                      // 50: holdfast.notificationstate.v1.Log
+	(*ReadInbox)(nil),                // 51: holdfast.notificationstate.v1.ReadInbox
+	(*InboxPage)(nil),                // 52: holdfast.notificationstate.v1.InboxPage
+	(*EditItems)(nil),                // 53: holdfast.notificationstate.v1.EditItems
+	(*FindRecipients)(nil),           // 54: holdfast.notificationstate.v1.FindRecipients
+	(*FoundRecipients)(nil),          // 55: holdfast.notificationstate.v1.FoundRecipients
+	(*Resend)(nil),                   // 56: holdfast.notificationstate.v1.Resend
+	(*Resent)(nil),                   // 57: holdfast.notificationstate.v1.Resent
+	(*MarkRead)(nil),                 // 58: holdfast.notificationstate.v1.MarkRead
+	(*ReadDays)(nil),                 // 59: holdfast.notificationstate.v1.ReadDays
+	(*Days)(nil),                     // 60: holdfast.notificationstate.v1.Days
+	(*notifications.Template)(nil),   // 61: holdfast.notifications.v1.Template
+	(*Contact)(nil),                  // 62: holdfast.notificationstate.v1.Contact
+	(*notifications.Preference)(nil), // 63: holdfast.notifications.v1.Preference
+	(*Device)(nil),                   // 64: holdfast.notificationstate.v1.Device
+	(*Owner)(nil),                    // 65: holdfast.notificationstate.v1.Owner
+	(*Suppression)(nil),              // 66: holdfast.notificationstate.v1.Suppression
+	(*Job)(nil),                      // 67: holdfast.notificationstate.v1.Job
+	(*Page)(nil),                     // 68: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 69: holdfast.notificationstate.v1.Totals
+	(*Plan)(nil),                     // 70: holdfast.notificationstate.v1.Plan
+	(*Cursor)(nil),                   // 71: holdfast.notificationstate.v1.Cursor
+	(*Audience)(nil),                 // 72: holdfast.notificationstate.v1.Audience
+	(*Notification)(nil),             // 73: holdfast.notificationstate.v1.Notification
+	(*User)(nil),                     // 74: holdfast.notificationstate.v1.User
+	(*InboxEntry)(nil),               // 75: holdfast.notificationstate.v1.InboxEntry
+	(State)(0),                       // 76: holdfast.notificationstate.v1.State
+	(*InboxHead)(nil),                // 77: holdfast.notificationstate.v1.InboxHead
 }
 var file_holdfast_notificationstate_v1_ops_proto_depIdxs = []int32{
-	54, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
-	55, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
-	56, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
-	57, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
-	57, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
-	57, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
-	58, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
-	59, // 7: holdfast.notificationstate.v1.Suppressions.entries:type_name -> holdfast.notificationstate.v1.Suppression
-	13, // 8: holdfast.notificationstate.v1.FindSuppressions.lookups:type_name -> holdfast.notificationstate.v1.SuppressionLookup
-	11, // 9: holdfast.notificationstate.v1.FoundSuppressions.results:type_name -> holdfast.notificationstate.v1.Suppressions
-	13, // 10: holdfast.notificationstate.v1.Lift.lookup:type_name -> holdfast.notificationstate.v1.SuppressionLookup
-	60, // 11: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
-	61, // 12: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
-	60, // 13: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
-	62, // 14: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
-	63, // 15: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
-	64, // 16: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	65, // 17: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
-	64, // 18: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	64, // 19: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
-	31, // 20: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
-	60, // 21: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
-	61, // 22: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
-	66, // 23: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	67, // 24: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
-	60, // 25: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
-	37, // 26: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
-	60, // 27: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
-	38, // 28: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
-	40, // 29: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
-	41, // 30: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
-	68, // 31: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
-	42, // 32: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
-	69, // 33: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
-	38, // 34: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
-	42, // 35: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
-	45, // 36: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
+	61, // 0: holdfast.notificationstate.v1.PutTemplate.template:type_name -> holdfast.notifications.v1.Template
+	62, // 1: holdfast.notificationstate.v1.PutProfile.profile:type_name -> holdfast.notificationstate.v1.Contact
+	63, // 2: holdfast.notificationstate.v1.PutPreferences.preferences:type_name -> holdfast.notifications.v1.Preference
+	64, // 3: holdfast.notificationstate.v1.StageDevice.device:type_name -> holdfast.notificationstate.v1.Device
+	64, // 4: holdfast.notificationstate.v1.Staged.dropped:type_name -> holdfast.notificationstate.v1.Device
+	64, // 5: holdfast.notificationstate.v1.Dropped.devices:type_name -> holdfast.notificationstate.v1.Device
+	65, // 6: holdfast.notificationstate.v1.Claim.owner:type_name -> holdfast.notificationstate.v1.Owner
+	66, // 7: holdfast.notificationstate.v1.Suppressions.entries:type_name -> holdfast.notificationstate.v1.Suppression
+	15, // 8: holdfast.notificationstate.v1.FindSuppressions.lookups:type_name -> holdfast.notificationstate.v1.SuppressionLookup
+	13, // 9: holdfast.notificationstate.v1.FoundSuppressions.results:type_name -> holdfast.notificationstate.v1.Suppressions
+	15, // 10: holdfast.notificationstate.v1.Lift.lookup:type_name -> holdfast.notificationstate.v1.SuppressionLookup
+	67, // 11: holdfast.notificationstate.v1.CreateJob.job:type_name -> holdfast.notificationstate.v1.Job
+	68, // 12: holdfast.notificationstate.v1.StorePages.pages:type_name -> holdfast.notificationstate.v1.Page
+	67, // 13: holdfast.notificationstate.v1.JobState.job:type_name -> holdfast.notificationstate.v1.Job
+	69, // 14: holdfast.notificationstate.v1.JobState.totals:type_name -> holdfast.notificationstate.v1.Totals
+	70, // 15: holdfast.notificationstate.v1.FanOut.plan:type_name -> holdfast.notificationstate.v1.Plan
+	71, // 16: holdfast.notificationstate.v1.Advance.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	72, // 17: holdfast.notificationstate.v1.FindUsers.audience:type_name -> holdfast.notificationstate.v1.Audience
+	71, // 18: holdfast.notificationstate.v1.FindUsers.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	71, // 19: holdfast.notificationstate.v1.FoundUsers.next:type_name -> holdfast.notificationstate.v1.Cursor
+	33, // 20: holdfast.notificationstate.v1.FoundWork.work:type_name -> holdfast.notificationstate.v1.Work
+	67, // 21: holdfast.notificationstate.v1.Work.job:type_name -> holdfast.notificationstate.v1.Job
+	68, // 22: holdfast.notificationstate.v1.Work.page:type_name -> holdfast.notificationstate.v1.Page
+	73, // 23: holdfast.notificationstate.v1.Work.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	74, // 24: holdfast.notificationstate.v1.Work.user:type_name -> holdfast.notificationstate.v1.User
+	67, // 25: holdfast.notificationstate.v1.Jobs.jobs:type_name -> holdfast.notificationstate.v1.Job
+	39, // 26: holdfast.notificationstate.v1.Waiting.jobs:type_name -> holdfast.notificationstate.v1.WaitingJob
+	67, // 27: holdfast.notificationstate.v1.WaitingJob.job:type_name -> holdfast.notificationstate.v1.Job
+	40, // 28: holdfast.notificationstate.v1.Step.target:type_name -> holdfast.notificationstate.v1.Target
+	42, // 29: holdfast.notificationstate.v1.Step.postpone:type_name -> holdfast.notificationstate.v1.Postpone
+	43, // 30: holdfast.notificationstate.v1.Step.begin:type_name -> holdfast.notificationstate.v1.Begin
+	75, // 31: holdfast.notificationstate.v1.Step.item:type_name -> holdfast.notificationstate.v1.InboxEntry
+	44, // 32: holdfast.notificationstate.v1.Step.end:type_name -> holdfast.notificationstate.v1.End
+	76, // 33: holdfast.notificationstate.v1.End.state:type_name -> holdfast.notificationstate.v1.State
+	40, // 34: holdfast.notificationstate.v1.Report.target:type_name -> holdfast.notificationstate.v1.Target
+	44, // 35: holdfast.notificationstate.v1.Report.end:type_name -> holdfast.notificationstate.v1.End
+	47, // 36: holdfast.notificationstate.v1.Report.gone:type_name -> holdfast.notificationstate.v1.Gone
 	0,  // 37: holdfast.notificationstate.v1.Receipt.type:type_name -> holdfast.notificationstate.v1.Receipt.Type
-	66, // 38: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
-	68, // 39: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
-	70, // 40: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
-	62, // 41: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
-	42, // [42:42] is the sub-list for method output_type
-	42, // [42:42] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	73, // 38: holdfast.notificationstate.v1.Log.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	1,  // 39: holdfast.notificationstate.v1.ReadInbox.folder:type_name -> holdfast.notificationstate.v1.ReadInbox.Folder
+	77, // 40: holdfast.notificationstate.v1.ReadInbox.seen:type_name -> holdfast.notificationstate.v1.InboxHead
+	75, // 41: holdfast.notificationstate.v1.InboxPage.items:type_name -> holdfast.notificationstate.v1.InboxEntry
+	77, // 42: holdfast.notificationstate.v1.InboxPage.head:type_name -> holdfast.notificationstate.v1.InboxHead
+	2,  // 43: holdfast.notificationstate.v1.EditItems.action:type_name -> holdfast.notificationstate.v1.EditItems.Action
+	71, // 44: holdfast.notificationstate.v1.FindRecipients.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	76, // 45: holdfast.notificationstate.v1.FindRecipients.states:type_name -> holdfast.notificationstate.v1.State
+	73, // 46: holdfast.notificationstate.v1.FoundRecipients.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	71, // 47: holdfast.notificationstate.v1.FoundRecipients.next:type_name -> holdfast.notificationstate.v1.Cursor
+	73, // 48: holdfast.notificationstate.v1.Resend.notifications:type_name -> holdfast.notificationstate.v1.Notification
+	69, // 49: holdfast.notificationstate.v1.Days.days:type_name -> holdfast.notificationstate.v1.Totals
+	50, // [50:50] is the sub-list for method output_type
+	50, // [50:50] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_notificationstate_v1_ops_proto_init() }
@@ -3704,8 +4236,8 @@ func file_holdfast_notificationstate_v1_ops_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_ops_proto_rawDesc), len(file_holdfast_notificationstate_v1_ops_proto_rawDesc)),
-			NumEnums:      1,
-			NumMessages:   53,
+			NumEnums:      3,
+			NumMessages:   58,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -680,8 +680,10 @@ type Plan struct {
 	DigestKey []byte `protobuf:"bytes,16,opt,name=digest_key,json=digestKey,proto3" json:"digest_key,omitempty"`
 	// See Template.variant_buckets. From feature level 18 on.
 	VariantBuckets uint32 `protobuf:"varint,17,opt,name=variant_buckets,json=variantBuckets,proto3" json:"variant_buckets,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// The job has few recipients, so its deliveries overtake those of bulk sends. From feature level 18 on.
+	Express       bool `protobuf:"varint,19,opt,name=express,proto3" json:"express,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Plan) Reset() {
@@ -840,6 +842,13 @@ func (x *Plan) GetVariantBuckets() uint32 {
 	return 0
 }
 
+func (x *Plan) GetExpress() bool {
+	if x != nil {
+		return x.Express
+	}
+	return false
+}
+
 type Variant struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Name          string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
@@ -921,7 +930,11 @@ type Notification struct {
 	Day      uint32 `protobuf:"varint,12,opt,name=day,proto3" json:"day,omitempty"`
 	Position uint64 `protobuf:"varint,13,opt,name=position,proto3" json:"position,omitempty"`
 	// True if this is the only notification of its job.
-	Single        bool `protobuf:"varint,14,opt,name=single,proto3" json:"single,omitempty"`
+	Single bool `protobuf:"varint,14,opt,name=single,proto3" json:"single,omitempty"`
+	// True from feature level 18 on: the variables are kept after a failure, and a multi-user job indexes the notification.
+	Resendable bool `protobuf:"varint,18,opt,name=resendable,proto3" json:"resendable,omitempty"`
+	// The id of the last Resend that restarted a delivery.
+	Resend        uint64 `protobuf:"fixed64,19,opt,name=resend,proto3" json:"resend,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1054,6 +1067,66 @@ func (x *Notification) GetSingle() bool {
 	return false
 }
 
+func (x *Notification) GetResendable() bool {
+	if x != nil {
+		return x.Resendable
+	}
+	return false
+}
+
+func (x *Notification) GetResend() uint64 {
+	if x != nil {
+		return x.Resend
+	}
+	return 0
+}
+
+// RecipientEntry is an entry in the index of a multi-user job's recipients.
+type RecipientEntry struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the user's newest notification of the job.
+	Notification  []byte `protobuf:"bytes,1,opt,name=notification,proto3" json:"notification,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecipientEntry) Reset() {
+	*x = RecipientEntry{}
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecipientEntry) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecipientEntry) ProtoMessage() {}
+
+func (x *RecipientEntry) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecipientEntry.ProtoReflect.Descriptor instead.
+func (*RecipientEntry) Descriptor() ([]byte, []int) {
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *RecipientEntry) GetNotification() []byte {
+	if x != nil {
+		return x.Notification
+	}
+	return nil
+}
+
 // Delivery is a notification on one channel.
 type Delivery struct {
 	state      protoimpl.MessageState `protogen:"open.v1"`
@@ -1095,7 +1168,7 @@ type Delivery struct {
 
 func (x *Delivery) Reset() {
 	*x = Delivery{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1107,7 +1180,7 @@ func (x *Delivery) String() string {
 func (*Delivery) ProtoMessage() {}
 
 func (x *Delivery) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1120,7 +1193,7 @@ func (x *Delivery) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Delivery.ProtoReflect.Descriptor instead.
 func (*Delivery) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Delivery) GetChannel() string {
@@ -1281,7 +1354,7 @@ type Digest struct {
 
 func (x *Digest) Reset() {
 	*x = Digest{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1293,7 +1366,7 @@ func (x *Digest) String() string {
 func (*Digest) ProtoMessage() {}
 
 func (x *Digest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1306,7 +1379,7 @@ func (x *Digest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Digest.ProtoReflect.Descriptor instead.
 func (*Digest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Digest) GetMembers() [][]byte {
@@ -1338,7 +1411,7 @@ type OpenDigest struct {
 
 func (x *OpenDigest) Reset() {
 	*x = OpenDigest{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1350,7 +1423,7 @@ func (x *OpenDigest) String() string {
 func (*OpenDigest) ProtoMessage() {}
 
 func (x *OpenDigest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1363,7 +1436,7 @@ func (x *OpenDigest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OpenDigest.ProtoReflect.Descriptor instead.
 func (*OpenDigest) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *OpenDigest) GetId() []byte {
@@ -1406,7 +1479,7 @@ type History struct {
 
 func (x *History) Reset() {
 	*x = History{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1418,7 +1491,7 @@ func (x *History) String() string {
 func (*History) ProtoMessage() {}
 
 func (x *History) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1431,7 +1504,7 @@ func (x *History) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use History.ProtoReflect.Descriptor instead.
 func (*History) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *History) GetSeries() []*Series {
@@ -1459,7 +1532,7 @@ type Series struct {
 
 func (x *Series) Reset() {
 	*x = Series{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1471,7 +1544,7 @@ func (x *Series) String() string {
 func (*Series) ProtoMessage() {}
 
 func (x *Series) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[14]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1484,7 +1557,7 @@ func (x *Series) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Series.ProtoReflect.Descriptor instead.
 func (*Series) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Series) GetCategory() string {
@@ -1508,23 +1581,28 @@ func (x *Series) GetTimes() []int64 {
 	return nil
 }
 
-// InboxHead describes an inbox. Its items have consecutive ids.
+// InboxHead describes an inbox. Its items have consecutive ids, except for the gaps that deletions leave.
 type InboxHead struct {
-	state  protoimpl.MessageState `protogen:"open.v1"`
-	First  uint64                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
-	Last   uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
-	Unread uint32                 `protobuf:"varint,3,opt,name=unread,proto3" json:"unread,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	First uint64                 `protobuf:"varint,1,opt,name=first,proto3" json:"first,omitempty"`
+	Last  uint64                 `protobuf:"varint,2,opt,name=last,proto3" json:"last,omitempty"`
+	// The number of items that are neither read nor archived.
+	Unread uint32 `protobuf:"varint,3,opt,name=unread,proto3" json:"unread,omitempty"`
 	// No item up to this id is unread.
 	ReadTo uint64 `protobuf:"varint,4,opt,name=read_to,json=readTo,proto3" json:"read_to,omitempty"`
 	// A lower bound on the expiry time of the oldest item.
-	SweepAt       int64 `protobuf:"varint,5,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
+	SweepAt int64 `protobuf:"varint,5,opt,name=sweep_at,json=sweepAt,proto3" json:"sweep_at,omitempty"`
+	// Changes whenever items are read, archived, unarchived, deleted or expire. From feature level 18 on.
+	Revision uint64 `protobuf:"varint,6,opt,name=revision,proto3" json:"revision,omitempty"`
+	// The number of ids from first to last whose items were deleted.
+	Gaps          uint32 `protobuf:"varint,7,opt,name=gaps,proto3" json:"gaps,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *InboxHead) Reset() {
 	*x = InboxHead{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1536,7 +1614,7 @@ func (x *InboxHead) String() string {
 func (*InboxHead) ProtoMessage() {}
 
 func (x *InboxHead) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[15]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1549,7 +1627,7 @@ func (x *InboxHead) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxHead.ProtoReflect.Descriptor instead.
 func (*InboxHead) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *InboxHead) GetFirst() uint64 {
@@ -1587,6 +1665,20 @@ func (x *InboxHead) GetSweepAt() int64 {
 	return 0
 }
 
+func (x *InboxHead) GetRevision() uint64 {
+	if x != nil {
+		return x.Revision
+	}
+	return 0
+}
+
+func (x *InboxHead) GetGaps() uint32 {
+	if x != nil {
+		return x.Gaps
+	}
+	return 0
+}
+
 type InboxEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    uint64                 `protobuf:"varint,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1595,6 +1687,7 @@ type InboxEntry struct {
 	Title         string   `protobuf:"bytes,3,opt,name=title,proto3" json:"title,omitempty"`
 	Body          string   `protobuf:"bytes,4,opt,name=body,proto3" json:"body,omitempty"`
 	Read          bool     `protobuf:"varint,5,opt,name=read,proto3" json:"read,omitempty"`
+	Archived      bool     `protobuf:"varint,9,opt,name=archived,proto3" json:"archived,omitempty"`
 	CreatedAt     int64    `protobuf:"varint,6,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
 	// From feature level 18 on. data is sorted by name.
 	Link          string       `protobuf:"bytes,10,opt,name=link,proto3" json:"link,omitempty"`
@@ -1605,7 +1698,7 @@ type InboxEntry struct {
 
 func (x *InboxEntry) Reset() {
 	*x = InboxEntry{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1617,7 +1710,7 @@ func (x *InboxEntry) String() string {
 func (*InboxEntry) ProtoMessage() {}
 
 func (x *InboxEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[16]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1630,7 +1723,7 @@ func (x *InboxEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InboxEntry.ProtoReflect.Descriptor instead.
 func (*InboxEntry) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *InboxEntry) GetId() uint64 {
@@ -1664,6 +1757,13 @@ func (x *InboxEntry) GetBody() string {
 func (x *InboxEntry) GetRead() bool {
 	if x != nil {
 		return x.Read
+	}
+	return false
+}
+
+func (x *InboxEntry) GetArchived() bool {
+	if x != nil {
+		return x.Archived
 	}
 	return false
 }
@@ -1714,14 +1814,16 @@ type Job struct {
 	Cursor    *Cursor `protobuf:"bytes,14,opt,name=cursor,proto3" json:"cursor,omitempty"`
 	Cancelled bool    `protobuf:"varint,15,opt,name=cancelled,proto3" json:"cancelled,omitempty"`
 	// 0 while the job has not ended.
-	KeepUntil     int64 `protobuf:"varint,16,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`
+	KeepUntil int64 `protobuf:"varint,16,opt,name=keep_until,json=keepUntil,proto3" json:"keep_until,omitempty"`
+	// True if the job was created at feature level 18 or later, so that all its notifications are resendable.
+	Resendable    bool `protobuf:"varint,19,opt,name=resendable,proto3" json:"resendable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Job) Reset() {
 	*x = Job{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +1835,7 @@ func (x *Job) String() string {
 func (*Job) ProtoMessage() {}
 
 func (x *Job) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[17]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +1848,7 @@ func (x *Job) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Job.ProtoReflect.Descriptor instead.
 func (*Job) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Job) GetId() []byte {
@@ -1861,6 +1963,13 @@ func (x *Job) GetKeepUntil() int64 {
 	return 0
 }
 
+func (x *Job) GetResendable() bool {
+	if x != nil {
+		return x.Resendable
+	}
+	return false
+}
+
 // Audience selects a job's recipients: the users in its pages or, if it has no pages, all users who match.
 type Audience struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
@@ -1874,7 +1983,7 @@ type Audience struct {
 
 func (x *Audience) Reset() {
 	*x = Audience{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1886,7 +1995,7 @@ func (x *Audience) String() string {
 func (*Audience) ProtoMessage() {}
 
 func (x *Audience) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[18]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1899,7 +2008,7 @@ func (x *Audience) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Audience.ProtoReflect.Descriptor instead.
 func (*Audience) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Audience) GetPages() uint32 {
@@ -1933,7 +2042,7 @@ type Criterion struct {
 
 func (x *Criterion) Reset() {
 	*x = Criterion{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1945,7 +2054,7 @@ func (x *Criterion) String() string {
 func (*Criterion) ProtoMessage() {}
 
 func (x *Criterion) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[19]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1958,7 +2067,7 @@ func (x *Criterion) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Criterion.ProtoReflect.Descriptor instead.
 func (*Criterion) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Criterion) GetAttribute() string {
@@ -1989,7 +2098,7 @@ type Cursor struct {
 
 func (x *Cursor) Reset() {
 	*x = Cursor{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2001,7 +2110,7 @@ func (x *Cursor) String() string {
 func (*Cursor) ProtoMessage() {}
 
 func (x *Cursor) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[20]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2014,7 +2123,7 @@ func (x *Cursor) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Cursor.ProtoReflect.Descriptor instead.
 func (*Cursor) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Cursor) GetPage() uint32 {
@@ -2055,7 +2164,7 @@ type Page struct {
 
 func (x *Page) Reset() {
 	*x = Page{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2067,7 +2176,7 @@ func (x *Page) String() string {
 func (*Page) ProtoMessage() {}
 
 func (x *Page) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[21]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2080,7 +2189,7 @@ func (x *Page) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Page.ProtoReflect.Descriptor instead.
 func (*Page) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Page) GetUsers() []string {
@@ -2104,7 +2213,7 @@ type Totals struct {
 
 func (x *Totals) Reset() {
 	*x = Totals{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2116,7 +2225,7 @@ func (x *Totals) String() string {
 func (*Totals) ProtoMessage() {}
 
 func (x *Totals) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[22]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2129,7 +2238,7 @@ func (x *Totals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Totals.ProtoReflect.Descriptor instead.
 func (*Totals) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Totals) GetRecipients() int64 {
@@ -2179,7 +2288,7 @@ type Tally struct {
 
 func (x *Tally) Reset() {
 	*x = Tally{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2191,7 +2300,7 @@ func (x *Tally) String() string {
 func (*Tally) ProtoMessage() {}
 
 func (x *Tally) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[23]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2204,7 +2313,7 @@ func (x *Tally) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Tally.ProtoReflect.Descriptor instead.
 func (*Tally) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Tally) GetVariant() string {
@@ -2287,7 +2396,7 @@ type Marker struct {
 
 func (x *Marker) Reset() {
 	*x = Marker{}
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2299,7 +2408,7 @@ func (x *Marker) String() string {
 func (*Marker) ProtoMessage() {}
 
 func (x *Marker) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[24]
+	mi := &file_holdfast_notificationstate_v1_rows_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2312,7 +2421,7 @@ func (x *Marker) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Marker.ProtoReflect.Descriptor instead.
 func (*Marker) Descriptor() ([]byte, []int) {
-	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Marker) GetKeepUntil() int64 {
@@ -2371,7 +2480,7 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12\x16\n" +
 	"\x06detail\x18\x05 \x01(\tR\x06detail\x12\x1d\n" +
 	"\n" +
-	"created_at\x18\x06 \x01(\x03R\tcreatedAt\"\x98\x04\n" +
+	"created_at\x18\x06 \x01(\x03R\tcreatedAt\"\xb2\x04\n" +
 	"\x04Plan\x12\x1a\n" +
 	"\btemplate\x18\x01 \x01(\tR\btemplate\x12\x18\n" +
 	"\aversion\x18\x02 \x01(\tR\aversion\x12\x1a\n" +
@@ -2392,11 +2501,12 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\bvariants\x18\x0f \x03(\v2&.holdfast.notificationstate.v1.VariantR\bvariants\x12\x1d\n" +
 	"\n" +
 	"digest_key\x18\x10 \x01(\fR\tdigestKey\x12'\n" +
-	"\x0fvariant_buckets\x18\x11 \x01(\rR\x0evariantBuckets\"K\n" +
+	"\x0fvariant_buckets\x18\x11 \x01(\rR\x0evariantBuckets\x12\x18\n" +
+	"\aexpress\x18\x13 \x01(\bR\aexpress\"K\n" +
 	"\aVariant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06weight\x18\x02 \x01(\rR\x06weight\x12\x14\n" +
-	"\x05delay\x18\x03 \x01(\x03R\x05delay\"\xf3\x03\n" +
+	"\x05delay\x18\x03 \x01(\x03R\x05delay\"\xab\x04\n" +
 	"\fNotification\x12\x12\n" +
 	"\x04user\x18\x01 \x01(\tR\x04user\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x127\n" +
@@ -2417,7 +2527,13 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\tcancelled\x18\v \x01(\bR\tcancelled\x12\x10\n" +
 	"\x03day\x18\f \x01(\rR\x03day\x12\x1a\n" +
 	"\bposition\x18\r \x01(\x04R\bposition\x12\x16\n" +
-	"\x06single\x18\x0e \x01(\bR\x06single\"\x94\x05\n" +
+	"\x06single\x18\x0e \x01(\bR\x06single\x12\x1e\n" +
+	"\n" +
+	"resendable\x18\x12 \x01(\bR\n" +
+	"resendable\x12\x16\n" +
+	"\x06resend\x18\x13 \x01(\x06R\x06resend\"4\n" +
+	"\x0eRecipientEntry\x12\"\n" +
+	"\fnotification\x18\x01 \x01(\fR\fnotification\"\x94\x05\n" +
 	"\bDelivery\x12\x18\n" +
 	"\achannel\x18\x01 \x01(\tR\achannel\x12:\n" +
 	"\x05state\x18\x02 \x01(\x0e2$.holdfast.notificationstate.v1.StateR\x05state\x12I\n" +
@@ -2465,25 +2581,28 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06Series\x12\x1a\n" +
 	"\bcategory\x18\x01 \x01(\tR\bcategory\x12\x18\n" +
 	"\achannel\x18\x02 \x01(\tR\achannel\x12\x14\n" +
-	"\x05times\x18\x03 \x03(\x03R\x05times\"\x81\x01\n" +
+	"\x05times\x18\x03 \x03(\x03R\x05times\"\xb1\x01\n" +
 	"\tInboxHead\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\x04R\x04last\x12\x16\n" +
 	"\x06unread\x18\x03 \x01(\rR\x06unread\x12\x17\n" +
 	"\aread_to\x18\x04 \x01(\x04R\x06readTo\x12\x19\n" +
-	"\bsweep_at\x18\x05 \x01(\x03R\asweepAt\"\xf1\x01\n" +
+	"\bsweep_at\x18\x05 \x01(\x03R\asweepAt\x12\x1a\n" +
+	"\brevision\x18\x06 \x01(\x04R\brevision\x12\x12\n" +
+	"\x04gaps\x18\a \x01(\rR\x04gaps\"\x8d\x02\n" +
 	"\n" +
 	"InboxEntry\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\x04R\x02id\x12$\n" +
 	"\rnotifications\x18\x02 \x03(\fR\rnotifications\x12\x14\n" +
 	"\x05title\x18\x03 \x01(\tR\x05title\x12\x12\n" +
 	"\x04body\x18\x04 \x01(\tR\x04body\x12\x12\n" +
-	"\x04read\x18\x05 \x01(\bR\x04read\x12\x1d\n" +
+	"\x04read\x18\x05 \x01(\bR\x04read\x12\x1a\n" +
+	"\barchived\x18\t \x01(\bR\barchived\x12\x1d\n" +
 	"\n" +
 	"created_at\x18\x06 \x01(\x03R\tcreatedAt\x12\x12\n" +
 	"\x04link\x18\n" +
 	" \x01(\tR\x04link\x12<\n" +
-	"\x04data\x18\v \x03(\v2(.holdfast.notificationstate.v1.AttributeR\x04data\"\x9c\x04\n" +
+	"\x04data\x18\v \x03(\v2(.holdfast.notificationstate.v1.AttributeR\x04data\"\xbc\x04\n" +
 	"\x03Job\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12 \n" +
 	"\vfingerprint\x18\x02 \x01(\x06R\vfingerprint\x127\n" +
@@ -2503,7 +2622,10 @@ const file_holdfast_notificationstate_v1_rows_proto_rawDesc = "" +
 	"\x06cursor\x18\x0e \x01(\v2%.holdfast.notificationstate.v1.CursorR\x06cursor\x12\x1c\n" +
 	"\tcancelled\x18\x0f \x01(\bR\tcancelled\x12\x1d\n" +
 	"\n" +
-	"keep_until\x18\x10 \x01(\x03R\tkeepUntil\"~\n" +
+	"keep_until\x18\x10 \x01(\x03R\tkeepUntil\x12\x1e\n" +
+	"\n" +
+	"resendable\x18\x13 \x01(\bR\n" +
+	"resendable\"~\n" +
 	"\bAudience\x12\x14\n" +
 	"\x05pages\x18\x01 \x01(\rR\x05pages\x12D\n" +
 	"\bcriteria\x18\x02 \x03(\v2(.holdfast.notificationstate.v1.CriterionR\bcriteria\x12\x16\n" +
@@ -2570,7 +2692,7 @@ func file_holdfast_notificationstate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_notificationstate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_notificationstate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_holdfast_notificationstate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 26)
 var file_holdfast_notificationstate_v1_rows_proto_goTypes = []any{
 	(State)(0),                       // 0: holdfast.notificationstate.v1.State
 	(Engagement)(0),                  // 1: holdfast.notificationstate.v1.Engagement
@@ -2584,41 +2706,42 @@ var file_holdfast_notificationstate_v1_rows_proto_goTypes = []any{
 	(*Plan)(nil),                     // 9: holdfast.notificationstate.v1.Plan
 	(*Variant)(nil),                  // 10: holdfast.notificationstate.v1.Variant
 	(*Notification)(nil),             // 11: holdfast.notificationstate.v1.Notification
-	(*Delivery)(nil),                 // 12: holdfast.notificationstate.v1.Delivery
-	(*Digest)(nil),                   // 13: holdfast.notificationstate.v1.Digest
-	(*OpenDigest)(nil),               // 14: holdfast.notificationstate.v1.OpenDigest
-	(*History)(nil),                  // 15: holdfast.notificationstate.v1.History
-	(*Series)(nil),                   // 16: holdfast.notificationstate.v1.Series
-	(*InboxHead)(nil),                // 17: holdfast.notificationstate.v1.InboxHead
-	(*InboxEntry)(nil),               // 18: holdfast.notificationstate.v1.InboxEntry
-	(*Job)(nil),                      // 19: holdfast.notificationstate.v1.Job
-	(*Audience)(nil),                 // 20: holdfast.notificationstate.v1.Audience
-	(*Criterion)(nil),                // 21: holdfast.notificationstate.v1.Criterion
-	(*Cursor)(nil),                   // 22: holdfast.notificationstate.v1.Cursor
-	(*Page)(nil),                     // 23: holdfast.notificationstate.v1.Page
-	(*Totals)(nil),                   // 24: holdfast.notificationstate.v1.Totals
-	(*Tally)(nil),                    // 25: holdfast.notificationstate.v1.Tally
-	(*Marker)(nil),                   // 26: holdfast.notificationstate.v1.Marker
-	(*notifications.Preference)(nil), // 27: holdfast.notifications.v1.Preference
+	(*RecipientEntry)(nil),           // 12: holdfast.notificationstate.v1.RecipientEntry
+	(*Delivery)(nil),                 // 13: holdfast.notificationstate.v1.Delivery
+	(*Digest)(nil),                   // 14: holdfast.notificationstate.v1.Digest
+	(*OpenDigest)(nil),               // 15: holdfast.notificationstate.v1.OpenDigest
+	(*History)(nil),                  // 16: holdfast.notificationstate.v1.History
+	(*Series)(nil),                   // 17: holdfast.notificationstate.v1.Series
+	(*InboxHead)(nil),                // 18: holdfast.notificationstate.v1.InboxHead
+	(*InboxEntry)(nil),               // 19: holdfast.notificationstate.v1.InboxEntry
+	(*Job)(nil),                      // 20: holdfast.notificationstate.v1.Job
+	(*Audience)(nil),                 // 21: holdfast.notificationstate.v1.Audience
+	(*Criterion)(nil),                // 22: holdfast.notificationstate.v1.Criterion
+	(*Cursor)(nil),                   // 23: holdfast.notificationstate.v1.Cursor
+	(*Page)(nil),                     // 24: holdfast.notificationstate.v1.Page
+	(*Totals)(nil),                   // 25: holdfast.notificationstate.v1.Totals
+	(*Tally)(nil),                    // 26: holdfast.notificationstate.v1.Tally
+	(*Marker)(nil),                   // 27: holdfast.notificationstate.v1.Marker
+	(*notifications.Preference)(nil), // 28: holdfast.notifications.v1.Preference
 }
 var file_holdfast_notificationstate_v1_rows_proto_depIdxs = []int32{
 	4,  // 0: holdfast.notificationstate.v1.User.profile:type_name -> holdfast.notificationstate.v1.Contact
 	6,  // 1: holdfast.notificationstate.v1.User.devices:type_name -> holdfast.notificationstate.v1.Device
-	27, // 2: holdfast.notificationstate.v1.User.preferences:type_name -> holdfast.notifications.v1.Preference
+	28, // 2: holdfast.notificationstate.v1.User.preferences:type_name -> holdfast.notifications.v1.Preference
 	5,  // 3: holdfast.notificationstate.v1.Contact.attributes:type_name -> holdfast.notificationstate.v1.Attribute
 	10, // 4: holdfast.notificationstate.v1.Plan.variants:type_name -> holdfast.notificationstate.v1.Variant
 	9,  // 5: holdfast.notificationstate.v1.Notification.plan:type_name -> holdfast.notificationstate.v1.Plan
 	10, // 6: holdfast.notificationstate.v1.Notification.variant:type_name -> holdfast.notificationstate.v1.Variant
-	12, // 7: holdfast.notificationstate.v1.Notification.deliveries:type_name -> holdfast.notificationstate.v1.Delivery
+	13, // 7: holdfast.notificationstate.v1.Notification.deliveries:type_name -> holdfast.notificationstate.v1.Delivery
 	0,  // 8: holdfast.notificationstate.v1.Delivery.state:type_name -> holdfast.notificationstate.v1.State
 	1,  // 9: holdfast.notificationstate.v1.Delivery.engagement:type_name -> holdfast.notificationstate.v1.Engagement
-	16, // 10: holdfast.notificationstate.v1.History.series:type_name -> holdfast.notificationstate.v1.Series
+	17, // 10: holdfast.notificationstate.v1.History.series:type_name -> holdfast.notificationstate.v1.Series
 	5,  // 11: holdfast.notificationstate.v1.InboxEntry.data:type_name -> holdfast.notificationstate.v1.Attribute
 	9,  // 12: holdfast.notificationstate.v1.Job.plan:type_name -> holdfast.notificationstate.v1.Plan
-	20, // 13: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
-	22, // 14: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
-	21, // 15: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
-	25, // 16: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
+	21, // 13: holdfast.notificationstate.v1.Job.audience:type_name -> holdfast.notificationstate.v1.Audience
+	23, // 14: holdfast.notificationstate.v1.Job.cursor:type_name -> holdfast.notificationstate.v1.Cursor
+	22, // 15: holdfast.notificationstate.v1.Audience.criteria:type_name -> holdfast.notificationstate.v1.Criterion
+	26, // 16: holdfast.notificationstate.v1.Totals.counts:type_name -> holdfast.notificationstate.v1.Tally
 	17, // [17:17] is the sub-list for method output_type
 	17, // [17:17] is the sub-list for method input_type
 	17, // [17:17] is the sub-list for extension type_name
@@ -2637,7 +2760,7 @@ func file_holdfast_notificationstate_v1_rows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_notificationstate_v1_rows_proto_rawDesc), len(file_holdfast_notificationstate_v1_rows_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   25,
+			NumMessages:   26,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

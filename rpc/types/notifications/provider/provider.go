@@ -102,8 +102,8 @@ const (
 )
 
 // Acquire waits until deadline for a concurrency slot and a rate limit token. On success, the caller must call Release.
-// If waitIfSlow is false, it does not wait for a Slow provider.
-func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) AcquireResult {
+// If waitIfSlow is false, it does not wait for a Slow provider. An express message gets a token before the others of its priority.
+func (p *Provider) Acquire(ctx context.Context, priority uint32, express bool, deadline time.Time, waitIfSlow bool) AcquireResult {
 	pool := &p.slots[priority-1]
 	if !p.tryAcquire(pool) {
 		obstacle := Busy
@@ -122,7 +122,7 @@ func (p *Provider) Acquire(ctx context.Context, priority uint32, deadline time.T
 	}
 
 	pool.acquiredAt.Store(time.Now().UnixNano())
-	if p.rate == nil || p.takeToken(ctx, priority, deadline, waitIfSlow) {
+	if p.rate == nil || p.takeToken(ctx, rankOf(priority, express), deadline, waitIfSlow) {
 		return Acquired
 	}
 
@@ -155,9 +155,9 @@ func (p *Provider) awaitSlot(ctx context.Context, pool *slotPool) error {
 
 // takeToken takes a rate limit token, waiting until deadline if waitIfSlow is set. If the policy is missing or invalid, it disables
 // the provider for policyRetryDelay.
-func (p *Provider) takeToken(ctx context.Context, priority uint32, deadline time.Time, waitIfSlow bool) bool {
+func (p *Provider) takeToken(ctx context.Context, rank uint32, deadline time.Time, waitIfSlow bool) bool {
 	for {
-		wait, err := p.rate.take(ctx, priority)
+		wait, err := p.rate.take(ctx, rank)
 		if wait == 0 {
 			return true
 		}

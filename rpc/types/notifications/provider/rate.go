@@ -36,8 +36,8 @@ type rateLimiter struct {
 	batch         uint32        // the size of the last batch
 	remaining     uint32        // the policy's remaining quota at the last fetch
 	fetchedAt     time.Time
-	notBefore     time.Time              // the earliest time of the next fetch
-	reservedUntil [pb.Critical]time.Time // indexed by priority-1; lower priorities get no token before this time
+	notBefore     time.Time                  // the earliest time of the next fetch
+	reservedUntil [2 * pb.Critical]time.Time // indexed by rankOf; lower ranks get no token before this time
 }
 
 func newRateLimiter(limits limitspb.LimitsClient, name, policy string) *rateLimiter {
@@ -50,8 +50,17 @@ func checkRequest(name, policy string, weight uint32) *limitspb.CheckRequest {
 	return &limitspb.CheckRequest{ClientId: "provider:" + name, Resource: "notifications", Policies: []string{policy}, Weight: &weight}
 }
 
+// rankOf returns the zero-based precedence of a message for tokens: by priority, and within a priority, express messages first.
+func rankOf(priority uint32, express bool) uint32 {
+	rank := 2 * (priority - 1)
+	if express {
+		rank++
+	}
+	return rank
+}
+
 // take takes a token and returns 0. If none is available, it returns how long to wait before trying again.
-func (r *rateLimiter) take(ctx context.Context, priority uint32) (wait time.Duration, err error) {
+func (r *rateLimiter) take(ctx context.Context, rank uint32) (wait time.Duration, err error) {
 	select {
 	case r.lock <- struct{}{}:
 		defer func() { <-r.lock }()
@@ -59,8 +68,8 @@ func (r *rateLimiter) take(ctx context.Context, priority uint32) (wait time.Dura
 		return maxTokenWait, ctx.Err()
 	}
 
-	// Yield to any higher priority that is waiting for a token.
-	if slices.ContainsFunc(r.reservedUntil[priority:], time.Now().Before) {
+	// Yield to any higher rank that is waiting for a token.
+	if slices.ContainsFunc(r.reservedUntil[rank+1:], time.Now().Before) {
 		return reservationTTL, nil
 	}
 
@@ -78,7 +87,7 @@ func (r *rateLimiter) take(ctx context.Context, priority uint32) (wait time.Dura
 		return 0, nil
 	}
 
-	r.reservedUntil[priority-1] = r.notBefore.Add(reservationTTL)
+	r.reservedUntil[rank] = r.notBefore.Add(reservationTTL)
 	return max(time.Until(r.notBefore), time.Millisecond), err
 }
 

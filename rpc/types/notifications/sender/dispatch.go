@@ -281,7 +281,7 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 
 	var preferred *option
 	for _, o := range d.inRetryOrder(usable) {
-		obstacle := o.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(busyWaitTimeout), false)
+		obstacle := o.provider.Acquire(ctx, d.plan.Priority, d.plan.Express, p.startedAt.Add(busyWaitTimeout), false)
 		if obstacle == provider.Acquired {
 			if o.admit(d, claim) {
 				return &o, nil
@@ -306,7 +306,7 @@ func (t *term) acquire(ctx context.Context, d *delivery, options []option, p *pa
 	}
 
 	leaderjob.Idle(ctx)
-	if preferred.provider.Acquire(ctx, d.plan.Priority, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
+	if preferred.provider.Acquire(ctx, d.plan.Priority, d.plan.Express, p.startedAt.Add(parkedWaitTimeout), true) != provider.Acquired {
 		return nil, preferred.provider
 	}
 

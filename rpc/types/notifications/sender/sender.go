@@ -37,7 +37,7 @@ type Config struct {
 	Providers *provider.Set
 	Tickets   *tickets.Signer
 	Zones     *walltime.Zones
-	// InboxChanged is called when an inbox has a new item, and with "" when any inbox may have one. It must not block.
+	// InboxChanged is called when an inbox has changed, and with "" when any inbox may have. It must not block.
 	InboxChanged func(user string)
 }
 
@@ -147,13 +147,16 @@ func (s *Sender) runTerm(ctx context.Context, r serve.Replica) {
 	stop := leaderjob.WatchEvents(r, pb.TypeID, cancel, t.handleEvent)
 	defer stop()
 
+	// Long polls may have missed events before the term, and must move to the next leader after it.
 	s.InboxChanged("")
+	defer s.InboxChanged("")
+
 	t.workQueue.Add(listQueuesKey)
 	t.workQueue.Add(awaitCatalogKey)
 	t.workQueue.Wait()
 }
 
-// handleEvent handles a state machine event: a new queue entry or a new inbox item.
+// handleEvent handles a state machine event: a new queue entry or a change to an inbox.
 func (t *term) handleEvent(event []byte) {
 	if queue, due, ok := machine.ParseQueueEvent(event); ok {
 		t.wake(queue, due)

@@ -74,7 +74,8 @@ func (s *Signer) verifyLink(r *http.Request, path string, details int) (ticket.T
 	return t, nil
 }
 
-// ForInbox returns a ticket that lets a user's browser read the inbox and, unless readOnly is set, mark items and record events.
+// ForInbox returns a ticket that lets a user's browser read the inbox and the preferences and, unless readOnly is set, change them and
+// record events.
 func (s *Signer) ForInbox(ctx context.Context, user string, readOnly bool) (text string, expires time.Time, err error) {
 	expires = s.Now().Add(inboxTicketTTL).Truncate(time.Second)
 	text, err = s.Issue(ctx, ticket.Ticket{Area: Area, Action: inboxAction, Name: user, Expires: expires, ReadOnly: readOnly})

@@ -3,6 +3,7 @@ package notifications
 
 import (
 	"fmt"
+	"maps"
 	"strings"
 
 	"github.com/spf13/cobra"
@@ -15,6 +16,12 @@ import (
 const service = "holdfast.notifications.v1.Notifications/"
 
 var paging = cli.Help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"}
+
+// withPaging adds the flags for paging to flags.
+func withPaging(flags cli.Help) cli.Help {
+	maps.Copy(flags, paging)
+	return flags
+}
 
 // New returns the "notify" command.
 func New(c *cli.CLI) *cobra.Command {
@@ -30,6 +37,12 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "CancelNotifications", Args: job, Table: statusTable,
 		},
 		cli.RPCCommand{
+			Use: "recipients JOB", Short: "List the recipients of a job, with their outcomes",
+			Example: "  holdfast notify recipients 6f1c0d2a9b7e4c3d8a5b1e0f2d4c6a8b --outcome failed",
+			Method:  service + "ListRecipients", Args: job, Table: recipientsTable,
+			Flags: withPaging(cli.Help{"outcome": "only pending, sent, failed, skipped or unknown deliveries", "channel": "only this channel"}),
+		},
+		cli.RPCCommand{
 			Use: "jobs", Short: "List recurring jobs and multi-user jobs that are still fanning out", Example: "  holdfast notify jobs",
 			Method: service + "ListOpenJobs", Columns: []string{"job_id", "template_id", "status", "cron", "next_run_at"}, Flags: paging,
 		},
@@ -39,7 +52,8 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 		cli.RPCCommand{
 			Use: "inbox USER", Short: "Show a user's inbox", Example: "  holdfast notify inbox ann",
-			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body", "link"}, Flags: paging,
+			Method: service + "GetInbox", Args: user, Columns: []string{"id", "created_at", "read", "title", "body", "link"},
+			Flags: withPaging(cli.Help{"unread": "only items that are not read", "archived": "show the archive instead"}),
 		},
 		cli.RPCCommand{
 			Use: "erase USER", Short: "Erase a user's profile, devices, preferences, notifications and inbox (GDPR)", Example: "  holdfast notify erase ann",
@@ -47,7 +61,7 @@ func New(c *cli.CLI) *cobra.Command {
 		},
 	)
 
-	cmd.AddCommand(newSend(c), newTemplate(c), newProfile(c), newSuppression(c), newProvider(c))
+	cmd.AddCommand(newSend(c), newResend(c), newItem(c), newTemplate(c), newProfile(c), newSuppression(c), newProvider(c))
 	cmd.Example = `  holdfast notify template   # first, store a template such as welcome
   holdfast notify send welcome --user ann --var name=Ann
   holdfast notify inbox ann
