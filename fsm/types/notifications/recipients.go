@@ -139,19 +139,10 @@ func isRepeatable(d *state.Delivery) bool {
 	return d.State == state.State_UNKNOWN || (d.State == state.State_FAILED && d.Reason != ReasonBounced)
 }
 
-// mayBeResent reports whether a notification has a delivery that resend may restart, and thus still needs its variables.
+// mayBeResent reports whether a notification has a delivery that resend may restart, and thus still needs its variables. A success on
+// another channel does not rule that out, because it can still bounce.
 func mayBeResent(n *state.Notification) bool {
-	if !n.Resendable || n.Cancelled || n.Acknowledged {
-		return false
-	}
-
-	// Channels that are tried in sequence are alternatives, so the user has got the message if any of them has sent it. After a
-	// bounce, the variables are gone.
-	wasSent := func(d *state.Delivery) bool { return isSent(d) || d.Reason == ReasonBounced }
-	if isSequential(n.Plan) && slices.ContainsFunc(n.Deliveries, wasSent) {
-		return false
-	}
-	return slices.ContainsFunc(n.Deliveries, isRepeatable)
+	return n.Resendable && !n.Cancelled && !n.Acknowledged && slices.ContainsFunc(n.Deliveries, isRepeatable)
 }
 
 // resend restarts the failed deliveries of notifications. They then pass the same checks as any other delivery before they begin.
@@ -188,9 +179,9 @@ func restart(tx *fsm.Tx, n *state.Notification, req *state.Resend) error {
 		return nil
 	}
 
-	// One alternative must not be repeated while another may arrive, or may have arrived.
+	// Channels that are tried in sequence are alternatives. One must not be repeated while another may arrive, or may have arrived.
 	mayArrive := func(d *state.Delivery) bool {
-		return isOpen(d) || (d.State == state.State_UNKNOWN && !req.IncludeUnknown)
+		return isOpen(d) || isSent(d) || (d.State == state.State_UNKNOWN && !req.IncludeUnknown)
 	}
 	if isSequential(n.Plan) && slices.ContainsFunc(n.Deliveries, mayArrive) {
 		return nil

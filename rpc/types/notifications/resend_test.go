@@ -138,6 +138,25 @@ func TestResendSkipsUserWhoGotTheFallback(t *testing.T) {
 	})
 }
 
+func TestResendRepeatsFallbackThatFailedWhenOtherChannelHasBounced(t *testing.T) {
+	for _, channels := range []string{`["email", "webhook"]`, `["webhook", "email"]`} {
+		withMail(t, func(n *node, _ *mailServer) {
+			n.template("first", `"route": "first", "channels": `+channels)
+			hook := n.webhook("b", "")
+			hook.defaultReply.Store(&reply{status: http.StatusBadRequest})
+			job := n.send("first", "ann", "x")
+			n.advance(time.Minute)
+			n.event(job, "ann", "email", "bounced")
+			n.advance(time.Minute)
+
+			hook.requests.take()
+			hook.defaultReply.Store(nil)
+			n.want("resent with the channels "+channels, n.resend(job, "{}"), 1)
+			n.want("the body", hook.requests.take().json()["body"], "x")
+		})
+	}
+}
+
 func TestCancellationStopsResentDeliveriesAndFurtherResends(t *testing.T) {
 	for _, users := range []int{1, 3} {
 		withWebhookTemplate(t, func(n *node) {
