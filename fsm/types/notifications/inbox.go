@@ -21,11 +21,14 @@ func itemKey(user string, id uint64) string { return user + numberKey(id) }
 // countsAsUnread reports whether an item is included in InboxHead.Unread. item may be nil.
 func countsAsUnread(item *state.InboxEntry) bool { return item != nil && !item.Read && !item.Archived }
 
+// wakeStreams makes the streams of a user read the inbox again.
+func wakeStreams(tx *fsm.Tx, user string) { tx.Emit(append([]byte{inboxEvent}, user...)) }
+
 // announceChange gives an inbox a new revision and wakes its streams. The caller must store head.
 func announceChange(tx *fsm.Tx, user string, head *state.InboxHead) {
 	if tx.Level() >= ResendLevel {
 		head.Revision++
-		tx.Emit(append([]byte{inboxEvent}, user...))
+		wakeStreams(tx, user)
 	}
 }
 
@@ -50,7 +53,7 @@ func addItem(tx *fsm.Tx, user string, item *state.InboxEntry) error {
 	item.CreatedAt = now
 	inboxes.PutNoCopy(tx, key, head)
 	items.PutNoCopy(tx, itemKey(key, item.Id), item)
-	tx.Emit(append([]byte{inboxEvent}, user...))
+	wakeStreams(tx, user)
 	return nil
 }
 

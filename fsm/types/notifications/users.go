@@ -254,6 +254,7 @@ func erase(tx *fsm.Tx, req *state.UserRef) (*state.Dropped, error) {
 		result.More = result.More || len(rest) == maxErasedPerTable
 	}
 
+	wakeStreams(tx, req.User)
 	return result, nil
 }
 

@@ -274,6 +274,10 @@ func TestInboxStreamAnnouncesEveryChangeAndResumesByParameter(t *testing.T) {
 		n.advance(time.Minute)
 		n.want("the stream", events.all(), "[0 a 1 b 2 c 3 2 2 1]")
 		n.want("a stream that resumes", n.followInbox("&lastEventId="+id["a"]).all(), "[1 c]")
+
+		n.call("DELETE", "/users/ann/notifications", "")
+		n.settle()
+		n.want("the stream after an erasure", events.all(), "[0 a 1 b 2 c 3 2 2 1 0]")
 	})
 }
 
