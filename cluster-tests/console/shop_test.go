@@ -59,6 +59,13 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 	b.awaitText("Your Espresso Cups is on its way")
 	b.awaitText("Espresso Cups, 18 euros, 1 left")
 
+	// A stream in each of six tabs would use up the browser's connections to Holdfast.
+	for range 6 {
+		idle := b.sibling()
+		idle.open("/")
+		idle.awaitText("1 unread")
+	}
+
 	// What happens to the inbox in one tab shows in the other, without a reload.
 	other := b.sibling()
 	other.open("/")
