@@ -196,6 +196,10 @@ const Level = 18
 // archiving of inbox items; docs/operations/upgrade.md has the whole list.
 const SuppressionLevel = 18
 
+// FileReviewLevel is the feature level from which an application's own step can hold back or reject a file, and a space can have a
+// quota for each owner.
+const FileReviewLevel = 18
+
 // KeyValueLevel is the feature level that added key-value entries, and more conditions and expiry options for counters;
 // docs/operations/upgrade.md has the whole list.
 const KeyValueLevel = 17
