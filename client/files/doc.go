@@ -17,6 +17,7 @@
 // one file. Content is transferred over the nodes' HTTP ports, with the client's credential and TLS settings; see
 // client.Config.HTTPURLs.
 //
-// To give a browser access without an API key, use [Space.CreateTicket] or [Service.CreateShare]. For virus scans, thumbnails and
+// To give a browser access without an API key, use [Space.SignURLs], [Space.CreateTicket] or [Service.CreateShare].
+// For virus scans, thumbnails and
 // other processing steps, see [SpaceConfig] and docs/types/files.md.
 package files

@@ -49,6 +49,8 @@ type File struct {
 	SHA256 string
 	// ContentType is detected from the first bytes of the content.
 	ContentType string
+	// ServedType is the Content-Type of downloads, if [Service.Update] has set one.
+	ServedType string
 
 	State State
 	// Reason says why a Refused file was rejected.
@@ -85,6 +87,7 @@ func fileOf(info *filespb.FileInfo) *File {
 		Offset:      info.Offset,
 		SHA256:      info.Sha256,
 		ContentType: info.ContentType,
+		ServedType:  info.ServedType,
 		State:       State(info.State),
 		Reason:      info.Reason,
 		Scan:        StepState(info.Scan),
@@ -131,12 +134,16 @@ type UpdateOptions struct {
 	ExpiresAt *time.Time
 	// RetainUntil is the time before which the file cannot be deleted. Only an admin can move it earlier.
 	RetainUntil *time.Time
+	// ServedType is the Content-Type of downloads, such as "text/css". "" restores the detected type. HTML, XML (including SVG) and
+	// multipart types are not allowed.
+	ServedType *string
 }
 
 func (o *UpdateOptions) request(id string) *filespb.UpdateFileRequest {
 	req := &filespb.UpdateFileRequest{
 		FileId:      id,
 		Name:        o.Name,
+		ServedType:  o.ServedType,
 		Tags:        o.Tags,
 		Metadata:    o.Metadata,
 		Readers:     o.Readers,
@@ -179,7 +186,7 @@ func (s *Service) Delete(ctx context.Context, id string) error {
 	return err
 }
 
-// Share is a secret download URL for one file, like a presigned URL.
+// Share is a secret download URL for one file. Unlike a URL from [Space.SignURLs], it can be revoked and can have a download limit.
 type Share struct {
 	ID string
 	// URL needs no credential. Only [Service.CreateShare] returns it.
@@ -205,7 +212,8 @@ func shareOf(share *filespb.FileShare) *Share {
 type CreateShareOptions struct {
 	// ExpiresIn is the lifetime of the share. The default is a day.
 	ExpiresIn time.Duration
-	// MaxDownloads limits the number of GET requests, including range requests. By default, there is no limit.
+	// MaxDownloads limits the number of downloads. A client's further range requests in the next hour belong to the same
+	// download. By default, there is no limit.
 	MaxDownloads uint32
 }
 

@@ -67,9 +67,10 @@ type Ticket struct {
 type CreateTicketOptions struct {
 	// ExpiresIn is the lifetime of the ticket, up to 7 days. The default is an hour.
 	ExpiresIn time.Duration
-	// MaxBytes limits the size of each upload. By default, only the limit of the space applies.
+	// MaxBytes limits the size of each upload. If it is 0, only the limit of the space applies: give a user who may not
+	// upload a ReadOnly ticket.
 	MaxBytes int64
-	// ReadOnly limits the ticket to listing and downloading. Put only such tickets into URLs, such as those of images.
+	// ReadOnly limits the ticket to listing and downloading. For links and images, prefer [Space.SignURLs].
 	ReadOnly bool
 }
 

@@ -79,9 +79,10 @@ func TestExampleShopUsesEveryDataType(t *testing.T) {
 	other.run(`$('[data-action="archive"]').click()`)
 	b.await(`!$('#inbox li')`)
 
-	b.follow("Invoice for Espresso Cups")
-	invoice := eval[string](b, `location.pathname`)
+	b.awaitText("Invoice for Espresso Cups")
+	invoice := eval[string](b, `$('a[href^="/invoices/"]').pathname`)
 	shows(invoice, "Espresso Cups: 18 euros")
+	b.await(`location.pathname.startsWith('/api/v1/signed/')`)
 
 	b.open("/")
 	b.navigate(func() { b.run(`$('[formaction]').click()`) })

@@ -3,17 +3,29 @@ import '@uppy/core/css/style.min.css'
 import '@uppy/dashboard/css/style.min.css'
 import { createUploader } from './uploader.mjs'
 
-const base = 'http://127.0.0.1:7480'
-const given = new URLSearchParams(location.hash.slice(1))
-const ticket = given.get('ticket')
-// Links and images carry their ticket in the URL, which people copy and pass on, so they get one that can only read.
-const readTicket = given.get('read')
+const fromBackend = async (path) => (await fetch(path)).json()
 
-function addLink(name, id) {
+// People copy links and pass them on, so each link and image has a signed URL that can read only that file.
+function listItem({ name, url, thumbnail }) {
   const link = document.createElement('a')
-  link.href = `${base}/api/v1/files/${id}/content?ticket=${readTicket}`
+  link.href = url
   link.textContent = name
-  document.querySelector('ul').appendChild(document.createElement('li')).append(link)
+  if (thumbnail) link.prepend(Object.assign(new Image(), { src: thumbnail, alt: '' }))
+
+  const item = document.createElement('li')
+  item.append(link)
+  return item
 }
 
-createUploader({ base, space: 'photos', ticket, onStored: addLink }).use(Dashboard, { target: '#drop', inline: true })
+let refresh
+async function showGallery() {
+  const files = await fromBackend('gallery')
+  document.querySelector('#gallery').replaceChildren(...files.filter((file) => file.state === 'ready').map(listItem))
+
+  // Poll until the thumbnails exist. Signed URLs are stable, so the browser takes the other images from its cache.
+  clearTimeout(refresh)
+  if (files.some((file) => file.state === 'processing')) refresh = setTimeout(showGallery, 1000)
+}
+
+createUploader({ ...(await fromBackend('upload-settings')), onStored: showGallery }).use(Dashboard, { target: '#drop', inline: true })
+await showGallery()

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net/http"
 	"strings"
@@ -111,13 +110,13 @@ func (s *shop) invoice(w http.ResponseWriter, r *http.Request) error {
 		return client.ErrNotFound
 	}
 
-	content, err := s.holdfast.Files().Open(r.Context(), file.ID, nil)
+	// The browser fetches the content from Holdfast, with a URL that can only read this invoice.
+	options := &files.SignURLsOptions{ExpiresIn: 5 * time.Minute, Disposition: files.Inline, ContentType: "text/plain; charset=utf-8"}
+	urls, err := s.holdfast.Files().Space(name).SignURLs(r.Context(), []string{file.ID}, options)
 	if err != nil {
 		return err
 	}
-	defer content.Close()
 
-	w.Header().Set("Content-Type", "text/plain")
-	_, err = io.Copy(w, content)
-	return err
+	http.Redirect(w, r, urls[0].URL, http.StatusSeeOther)
+	return nil
 }

@@ -166,7 +166,7 @@ func TestEveryPortRejectsUnauthenticatedClients(t *testing.T) {
 // signedLinks are the paths that are authorized by a signature in the URL, so they return 403 instead of 401.
 var signedLinks = []string{
 	"/api/v1/notifications/unsubscribe", "/api/v1/notifications/click", "/api/v1/notifications/callback",
-	"/api/v1/uploads/1", "/api/v1/shares/1", "/api/v1/activity/1/files/1/1",
+	"/api/v1/uploads/1", "/api/v1/shares/1", "/api/v1/signed/1", "/api/v1/activity/1/files/1/1",
 }
 
 // tryEvents sends activity events with a guessed write key. It includes the body, because a write key may be in the body.

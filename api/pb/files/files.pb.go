@@ -908,6 +908,159 @@ func (x *FileTicket) GetReadOnly() bool {
 	return false
 }
 
+type SignFileURLsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	// From 1 to 1,000 files.
+	FileIds []string `protobuf:"bytes,2,rep,name=file_ids,json=fileIds,proto3" json:"file_ids,omitempty"`
+	// The name of a derived file, such as thumbnail.jpg. If it is set, the URLs serve only that derived file of each file.
+	Derived string `protobuf:"bytes,3,opt,name=derived,proto3" json:"derived,omitempty"`
+	// The minimum lifetime in seconds, up to 7 days. The default is an hour. The expiry is rounded up by at most a quarter of this, so
+	// that repeated requests return the same URLs, which browsers can cache.
+	ExpiresIn float64 `protobuf:"fixed64,4,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
+	// inline or attachment. inline applies to raster images, audio, video, PDF, JSON and plain text; other types are always
+	// attachments. The default is inline for raster images, audio and video.
+	Disposition string `protobuf:"bytes,5,opt,name=disposition,proto3" json:"disposition,omitempty"`
+	// The name under which a browser saves the download, up to 255 bytes. The default is the name of the file.
+	Filename string `protobuf:"bytes,6,opt,name=filename,proto3" json:"filename,omitempty"`
+	// The Content-Type of the download. HTML, XML (including SVG) and multipart types are not allowed.
+	ContentType   string `protobuf:"bytes,7,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignFileURLsRequest) Reset() {
+	*x = SignFileURLsRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignFileURLsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignFileURLsRequest) ProtoMessage() {}
+
+func (x *SignFileURLsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignFileURLsRequest.ProtoReflect.Descriptor instead.
+func (*SignFileURLsRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *SignFileURLsRequest) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *SignFileURLsRequest) GetFileIds() []string {
+	if x != nil {
+		return x.FileIds
+	}
+	return nil
+}
+
+func (x *SignFileURLsRequest) GetDerived() string {
+	if x != nil {
+		return x.Derived
+	}
+	return ""
+}
+
+func (x *SignFileURLsRequest) GetExpiresIn() float64 {
+	if x != nil {
+		return x.ExpiresIn
+	}
+	return 0
+}
+
+func (x *SignFileURLsRequest) GetDisposition() string {
+	if x != nil {
+		return x.Disposition
+	}
+	return ""
+}
+
+func (x *SignFileURLsRequest) GetFilename() string {
+	if x != nil {
+		return x.Filename
+	}
+	return ""
+}
+
+func (x *SignFileURLsRequest) GetContentType() string {
+	if x != nil {
+		return x.ContentType
+	}
+	return ""
+}
+
+type SignFileURLsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One URL for each entry of file_ids, in the same order.
+	Urls          []string               `protobuf:"bytes,1,rep,name=urls,proto3" json:"urls,omitempty"`
+	ExpiresAt     *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SignFileURLsResponse) Reset() {
+	*x = SignFileURLsResponse{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SignFileURLsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SignFileURLsResponse) ProtoMessage() {}
+
+func (x *SignFileURLsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SignFileURLsResponse.ProtoReflect.Descriptor instead.
+func (*SignFileURLsResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *SignFileURLsResponse) GetUrls() []string {
+	if x != nil {
+		return x.Urls
+	}
+	return nil
+}
+
+func (x *SignFileURLsResponse) GetExpiresAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpiresAt
+	}
+	return nil
+}
+
 type ListFilesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
@@ -928,7 +1081,7 @@ type ListFilesRequest struct {
 
 func (x *ListFilesRequest) Reset() {
 	*x = ListFilesRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1093,7 @@ func (x *ListFilesRequest) String() string {
 func (*ListFilesRequest) ProtoMessage() {}
 
 func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1106,7 @@ func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesRequest.ProtoReflect.Descriptor instead.
 func (*ListFilesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ListFilesRequest) GetSpace() string {
@@ -1023,7 +1176,7 @@ type ListFilesResponse struct {
 
 func (x *ListFilesResponse) Reset() {
 	*x = ListFilesResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1035,7 +1188,7 @@ func (x *ListFilesResponse) String() string {
 func (*ListFilesResponse) ProtoMessage() {}
 
 func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1048,7 +1201,7 @@ func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesResponse.ProtoReflect.Descriptor instead.
 func (*ListFilesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ListFilesResponse) GetFiles() []*FileInfo {
@@ -1074,7 +1227,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1086,7 +1239,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1099,7 +1252,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *FileRequest) GetFileId() string {
@@ -1123,6 +1276,8 @@ type FileInfo struct {
 	Sha256 string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// Detected from the first bytes of the content.
 	ContentType string `protobuf:"bytes,8,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	// The Content-Type of downloads, if UpdateFile has set one. Otherwise they use content_type.
+	ServedType string `protobuf:"bytes,25,opt,name=served_type,json=servedType,proto3" json:"served_type,omitempty"`
 	// uploading, processing, ready or refused.
 	State string `protobuf:"bytes,9,opt,name=state,proto3" json:"state,omitempty"`
 	// The reason for the rejection, if the state is refused.
@@ -1150,7 +1305,7 @@ type FileInfo struct {
 
 func (x *FileInfo) Reset() {
 	*x = FileInfo{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1162,7 +1317,7 @@ func (x *FileInfo) String() string {
 func (*FileInfo) ProtoMessage() {}
 
 func (x *FileInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1175,7 +1330,7 @@ func (x *FileInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileInfo.ProtoReflect.Descriptor instead.
 func (*FileInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FileInfo) GetFileId() string {
@@ -1230,6 +1385,13 @@ func (x *FileInfo) GetSha256() string {
 func (x *FileInfo) GetContentType() string {
 	if x != nil {
 		return x.ContentType
+	}
+	return ""
+}
+
+func (x *FileInfo) GetServedType() string {
+	if x != nil {
+		return x.ServedType
 	}
 	return ""
 }
@@ -1335,7 +1497,7 @@ type FileThumbnail struct {
 
 func (x *FileThumbnail) Reset() {
 	*x = FileThumbnail{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1347,7 +1509,7 @@ func (x *FileThumbnail) String() string {
 func (*FileThumbnail) ProtoMessage() {}
 
 func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1360,7 +1522,7 @@ func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileThumbnail.ProtoReflect.Descriptor instead.
 func (*FileThumbnail) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FileThumbnail) GetJpeg() []byte {
@@ -1383,7 +1545,7 @@ type FileStep struct {
 
 func (x *FileStep) Reset() {
 	*x = FileStep{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1557,7 @@ func (x *FileStep) String() string {
 func (*FileStep) ProtoMessage() {}
 
 func (x *FileStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1570,7 @@ func (x *FileStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStep.ProtoReflect.Descriptor instead.
 func (*FileStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FileStep) GetName() string {
@@ -1451,7 +1613,7 @@ type DerivedFile struct {
 
 func (x *DerivedFile) Reset() {
 	*x = DerivedFile{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1463,7 +1625,7 @@ func (x *DerivedFile) String() string {
 func (*DerivedFile) ProtoMessage() {}
 
 func (x *DerivedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1476,7 +1638,7 @@ func (x *DerivedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DerivedFile.ProtoReflect.Descriptor instead.
 func (*DerivedFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DerivedFile) GetName() string {
@@ -1519,14 +1681,17 @@ type UpdateFileRequest struct {
 	// The file cannot be deleted before this time. A client with a ticket cannot set it, and only an admin can move it earlier.
 	RetainUntil *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=retain_until,json=retainUntil,proto3" json:"retain_until,omitempty"`
 	// The names of fields to remove. In REST, null or an empty list has the same effect.
-	Clear         []string `protobuf:"bytes,8,rep,name=clear,proto3" json:"clear,omitempty"`
+	Clear []string `protobuf:"bytes,8,rep,name=clear,proto3" json:"clear,omitempty"`
+	// The Content-Type of downloads, such as text/css, in place of the detected type. HTML, XML (including SVG) and multipart types are
+	// not allowed. A client with a ticket cannot set it. It needs feature level 18.
+	ServedType    *string `protobuf:"bytes,9,opt,name=served_type,json=servedType,proto3,oneof" json:"served_type,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *UpdateFileRequest) Reset() {
 	*x = UpdateFileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1538,7 +1703,7 @@ func (x *UpdateFileRequest) String() string {
 func (*UpdateFileRequest) ProtoMessage() {}
 
 func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1551,7 +1716,7 @@ func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateFileRequest.ProtoReflect.Descriptor instead.
 func (*UpdateFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *UpdateFileRequest) GetFileId() string {
@@ -1610,12 +1775,20 @@ func (x *UpdateFileRequest) GetClear() []string {
 	return nil
 }
 
+func (x *UpdateFileRequest) GetServedType() string {
+	if x != nil && x.ServedType != nil {
+		return *x.ServedType
+	}
+	return ""
+}
+
 type CreateFileShareRequest struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
 	// Seconds. The default is a day. With a ticket, the maximum is 7 days.
 	ExpiresIn float64 `protobuf:"fixed64,2,opt,name=expires_in,json=expiresIn,proto3" json:"expires_in,omitempty"`
-	// Every GET counts as a download, including range requests. By default, there is no limit.
+	// Each response with content counts as a download, but a client's further range requests in the next hour do not. By default,
+	// there is no limit.
 	MaxDownloads  uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1623,7 +1796,7 @@ type CreateFileShareRequest struct {
 
 func (x *CreateFileShareRequest) Reset() {
 	*x = CreateFileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1635,7 +1808,7 @@ func (x *CreateFileShareRequest) String() string {
 func (*CreateFileShareRequest) ProtoMessage() {}
 
 func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1648,7 +1821,7 @@ func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateFileShareRequest.ProtoReflect.Descriptor instead.
 func (*CreateFileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CreateFileShareRequest) GetFileId() string {
@@ -1682,7 +1855,7 @@ type FileShareRequest struct {
 
 func (x *FileShareRequest) Reset() {
 	*x = FileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1694,7 +1867,7 @@ func (x *FileShareRequest) String() string {
 func (*FileShareRequest) ProtoMessage() {}
 
 func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1707,7 +1880,7 @@ func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShareRequest.ProtoReflect.Descriptor instead.
 func (*FileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *FileShareRequest) GetFileId() string {
@@ -1739,7 +1912,7 @@ type FileShare struct {
 
 func (x *FileShare) Reset() {
 	*x = FileShare{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1751,7 +1924,7 @@ func (x *FileShare) String() string {
 func (*FileShare) ProtoMessage() {}
 
 func (x *FileShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1764,7 +1937,7 @@ func (x *FileShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShare.ProtoReflect.Descriptor instead.
 func (*FileShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FileShare) GetShareId() string {
@@ -1820,7 +1993,7 @@ type FileStepReport struct {
 
 func (x *FileStepReport) Reset() {
 	*x = FileStepReport{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1832,7 +2005,7 @@ func (x *FileStepReport) String() string {
 func (*FileStepReport) ProtoMessage() {}
 
 func (x *FileStepReport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1845,7 +2018,7 @@ func (x *FileStepReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStepReport.ProtoReflect.Descriptor instead.
 func (*FileStepReport) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FileStepReport) GetFileId() string {
@@ -1915,7 +2088,7 @@ type StoredFileSpace struct {
 
 func (x *StoredFileSpace) Reset() {
 	*x = StoredFileSpace{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1927,7 +2100,7 @@ func (x *StoredFileSpace) String() string {
 func (*StoredFileSpace) ProtoMessage() {}
 
 func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1940,7 +2113,7 @@ func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFileSpace.ProtoReflect.Descriptor instead.
 func (*StoredFileSpace) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *StoredFileSpace) GetSpace() *FileSpace {
@@ -2067,7 +2240,20 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x06ticket\x18\x01 \x01(\tR\x06ticket\x129\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12\x1b\n" +
-	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\xe4\x01\n" +
+	"\tread_only\x18\x03 \x01(\bR\breadOnly\"\x88\x02\n" +
+	"\x13SignFileURLsRequest\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1f\n" +
+	"\bfile_ids\x18\x02 \x03(\tB\x04\x88\xc3$\x03R\afileIds\x12\x1e\n" +
+	"\aderived\x18\x03 \x01(\tB\x04\x88\xc3$\x01R\aderived\x12'\n" +
+	"\n" +
+	"expires_in\x18\x04 \x01(\x01B\b\x88\xc3$\x01\xd0\xc3$\x01R\texpiresIn\x12&\n" +
+	"\vdisposition\x18\x05 \x01(\tB\x04\x88\xc3$\x01R\vdisposition\x12\x1a\n" +
+	"\bfilename\x18\x06 \x01(\tR\bfilename\x12'\n" +
+	"\fcontent_type\x18\a \x01(\tB\x04\x88\xc3$\x01R\vcontentType\"e\n" +
+	"\x14SignFileURLsResponse\x12\x12\n" +
+	"\x04urls\x18\x01 \x03(\tR\x04urls\x129\n" +
+	"\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xe4\x01\n" +
 	"\x10ListFilesRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1a\n" +
 	"\x05owner\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x05owner\x12\x10\n" +
@@ -2082,7 +2268,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x05files\x18\x01 \x03(\v2\x1b.holdfast.files.v1.FileInfoR\x05files\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\",\n" +
 	"\vFileRequest\x12\x1d\n" +
-	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\"\xa8\x06\n" +
+	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\"\xc9\x06\n" +
 	"\bFileInfo\x12\x17\n" +
 	"\afile_id\x18\x01 \x01(\tR\x06fileId\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x12\n" +
@@ -2091,7 +2277,9 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x04size\x18\x05 \x01(\x03R\x04size\x12\x16\n" +
 	"\x06offset\x18\x06 \x01(\x03R\x06offset\x12\x16\n" +
 	"\x06sha256\x18\a \x01(\tR\x06sha256\x12!\n" +
-	"\fcontent_type\x18\b \x01(\tR\vcontentType\x12\x14\n" +
+	"\fcontent_type\x18\b \x01(\tR\vcontentType\x12\x1f\n" +
+	"\vserved_type\x18\x19 \x01(\tR\n" +
+	"servedType\x12\x14\n" +
 	"\x05state\x18\t \x01(\tR\x05state\x12\x16\n" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12\x12\n" +
@@ -2122,7 +2310,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12!\n" +
 	"\fcontent_type\x18\x03 \x01(\tR\vcontentType\x12\x10\n" +
-	"\x03url\x18\x04 \x01(\tR\x03url\"\xb7\x03\n" +
+	"\x03url\x18\x04 \x01(\tR\x03url\"\xf3\x03\n" +
 	"\x11UpdateFileRequest\x12\x1d\n" +
 	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12\x17\n" +
 	"\x04name\x18\x02 \x01(\tH\x00R\x04name\x88\x01\x01\x12\x12\n" +
@@ -2132,11 +2320,14 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\texpiresAt\x12C\n" +
 	"\fretain_until\x18\a \x01(\v2\x1a.google.protobuf.TimestampB\x04\x88\xc3$\x01R\vretainUntil\x12\x1a\n" +
-	"\x05clear\x18\b \x03(\tB\x04\x88\xc3$\x01R\x05clear\x1a;\n" +
+	"\x05clear\x18\b \x03(\tB\x04\x88\xc3$\x01R\x05clear\x12*\n" +
+	"\vserved_type\x18\t \x01(\tB\x04\x88\xc3$\x01H\x01R\n" +
+	"servedType\x88\x01\x01\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\a\n" +
-	"\x05_name\"\x8f\x01\n" +
+	"\x05_nameB\x0e\n" +
+	"\f_served_type\"\x8f\x01\n" +
 	"\x16CreateFileShareRequest\x12\x1d\n" +
 	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12'\n" +
 	"\n" +
@@ -2168,7 +2359,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\x93\r\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xa3\x0e\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
 	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12y\n" +
@@ -2176,7 +2367,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
 	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x90\x02\x01\x12v\n" +
 	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +
-	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\",\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x90\x02\x01\x12\x83\x01\n" +
+	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\",\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x90\x02\x01\x12\x8d\x01\n" +
+	"\bSignURLs\x12&.holdfast.files.v1.SignFileURLsRequest\x1a'.holdfast.files.v1.SignFileURLsResponse\"0\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/spaces/{space}/signed-urls\x90\x02\x01\x12\x83\x01\n" +
 	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"+\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x90\x02\x01\x12j\n" +
 	"\aGetFile\x12\x1e.holdfast.files.v1.FileRequest\x1a\x1b.holdfast.files.v1.FileInfo\"\"\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/files/{file_id}\x90\x02\x01\x12U\n" +
 	"\fGetThumbnail\x12\x1e.holdfast.files.v1.FileRequest\x1a .holdfast.files.v1.FileThumbnail\"\x03\x90\x02\x01\x12s\n" +
@@ -2201,7 +2393,7 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
@@ -2215,79 +2407,84 @@ var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileDay)(nil),                 // 9: holdfast.files.v1.FileDay
 	(*FileTicketRequest)(nil),       // 10: holdfast.files.v1.FileTicketRequest
 	(*FileTicket)(nil),              // 11: holdfast.files.v1.FileTicket
-	(*ListFilesRequest)(nil),        // 12: holdfast.files.v1.ListFilesRequest
-	(*ListFilesResponse)(nil),       // 13: holdfast.files.v1.ListFilesResponse
-	(*FileRequest)(nil),             // 14: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),                // 15: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),           // 16: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),                // 17: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),             // 18: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),       // 19: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil),  // 20: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),        // 21: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),               // 22: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),          // 23: holdfast.files.v1.FileStepReport
-	(*StoredFileSpace)(nil),         // 24: holdfast.files.v1.StoredFileSpace
-	nil,                             // 25: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                             // 26: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                             // 27: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*webhooks.DeliveryStatus)(nil), // 28: holdfast.webhooks.v1.DeliveryStatus
-	(*timestamppb.Timestamp)(nil),   // 29: google.protobuf.Timestamp
+	(*SignFileURLsRequest)(nil),     // 12: holdfast.files.v1.SignFileURLsRequest
+	(*SignFileURLsResponse)(nil),    // 13: holdfast.files.v1.SignFileURLsResponse
+	(*ListFilesRequest)(nil),        // 14: holdfast.files.v1.ListFilesRequest
+	(*ListFilesResponse)(nil),       // 15: holdfast.files.v1.ListFilesResponse
+	(*FileRequest)(nil),             // 16: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),                // 17: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),           // 18: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),                // 19: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),             // 20: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),       // 21: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil),  // 22: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),        // 23: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),               // 24: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),          // 25: holdfast.files.v1.FileStepReport
+	(*StoredFileSpace)(nil),         // 26: holdfast.files.v1.StoredFileSpace
+	nil,                             // 27: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 28: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 29: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 30: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 31: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	28, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	30, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
 	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
 	8,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
 	9,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	29, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	15, // 6: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	17, // 7: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	18, // 8: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	25, // 9: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	22, // 10: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	29, // 11: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	29, // 12: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 13: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	26, // 14: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	29, // 15: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 16: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	29, // 17: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	27, // 18: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
-	0,  // 19: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
-	0,  // 20: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
-	2,  // 21: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
-	3,  // 22: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
-	4,  // 23: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
-	2,  // 24: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
-	10, // 25: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
-	12, // 26: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	14, // 27: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	14, // 28: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	19, // 29: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	14, // 30: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	20, // 31: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	21, // 32: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	23, // 33: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	0,  // 34: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 35: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	6,  // 36: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	5,  // 37: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	7,  // 38: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	11, // 39: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	13, // 40: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	15, // 41: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	16, // 42: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	15, // 43: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	6,  // 44: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	22, // 45: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	6,  // 46: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	15, // 47: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	34, // [34:48] is the sub-list for method output_type
-	20, // [20:34] is the sub-list for method input_type
-	20, // [20:20] is the sub-list for extension type_name
-	20, // [20:20] is the sub-list for extension extendee
-	0,  // [0:20] is the sub-list for field type_name
+	31, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	31, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
+	17, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	19, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	20, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	27, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	24, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	31, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	31, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	31, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	28, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	31, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	31, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	31, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	29, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	0,  // 20: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
+	0,  // 21: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
+	2,  // 22: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
+	3,  // 23: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
+	4,  // 24: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
+	2,  // 25: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
+	10, // 26: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
+	12, // 27: holdfast.files.v1.Files.SignURLs:input_type -> holdfast.files.v1.SignFileURLsRequest
+	14, // 28: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
+	16, // 29: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	16, // 30: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	21, // 31: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	16, // 32: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	22, // 33: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	23, // 34: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	25, // 35: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	0,  // 36: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 37: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	6,  // 38: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 39: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 40: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	11, // 41: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	13, // 42: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
+	15, // 43: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	17, // 44: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	18, // 45: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	17, // 46: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 47: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	24, // 48: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 49: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	17, // 50: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	36, // [36:51] is the sub-list for method output_type
+	21, // [21:36] is the sub-list for method input_type
+	21, // [21:21] is the sub-list for extension type_name
+	21, // [21:21] is the sub-list for extension extendee
+	0,  // [0:21] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_files_v1_files_proto_init() }
@@ -2297,14 +2494,14 @@ func file_holdfast_files_v1_files_proto_init() {
 	}
 	file_holdfast_files_v1_files_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_files_v1_files_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_files_v1_files_proto_msgTypes[19].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[21].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   28,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

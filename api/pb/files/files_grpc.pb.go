@@ -25,6 +25,7 @@ const (
 	Files_ListSpaces_FullMethodName   = "/holdfast.files.v1.Files/ListSpaces"
 	Files_GetUsage_FullMethodName     = "/holdfast.files.v1.Files/GetUsage"
 	Files_CreateTicket_FullMethodName = "/holdfast.files.v1.Files/CreateTicket"
+	Files_SignURLs_FullMethodName     = "/holdfast.files.v1.Files/SignURLs"
 	Files_ListFiles_FullMethodName    = "/holdfast.files.v1.Files/ListFiles"
 	Files_GetFile_FullMethodName      = "/holdfast.files.v1.Files/GetFile"
 	Files_GetThumbnail_FullMethodName = "/holdfast.files.v1.Files/GetThumbnail"
@@ -54,6 +55,9 @@ type FilesClient interface {
 	GetUsage(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileUsage, error)
 	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(ctx context.Context, in *FileTicketRequest, opts ...grpc.CallOption) (*FileTicket, error)
+	// SignURLs returns read-only download URLs with an expiry for files of a space, like presigned URLs in S3. It reads no file and
+	// stores nothing: each download checks that the file exists in this space and may be served. It needs feature level 18.
+	SignURLs(ctx context.Context, in *SignFileURLsRequest, opts ...grpc.CallOption) (*SignFileURLsResponse, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(ctx context.Context, in *ListFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
@@ -64,7 +68,7 @@ type FilesClient interface {
 	UpdateFile(ctx context.Context, in *UpdateFileRequest, opts ...grpc.CallOption) (*FileInfo, error)
 	// DeleteFile deletes a file with its shares and derived files. Before retain_until, it fails with CONFLICT.
 	DeleteFile(ctx context.Context, in *FileRequest, opts ...grpc.CallOption) (*FileDeletion, error)
-	// CreateShare returns a secret download URL for a file, similar to a presigned URL.
+	// CreateShare returns a secret download URL for a file, which can be revoked and can have a download limit.
 	CreateShare(ctx context.Context, in *CreateFileShareRequest, opts ...grpc.CallOption) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(ctx context.Context, in *FileShareRequest, opts ...grpc.CallOption) (*FileDeletion, error)
@@ -134,6 +138,16 @@ func (c *filesClient) CreateTicket(ctx context.Context, in *FileTicketRequest, o
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FileTicket)
 	err := c.cc.Invoke(ctx, Files_CreateTicket_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *filesClient) SignURLs(ctx context.Context, in *SignFileURLsRequest, opts ...grpc.CallOption) (*SignFileURLsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SignFileURLsResponse)
+	err := c.cc.Invoke(ctx, Files_SignURLs_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -239,6 +253,9 @@ type FilesServer interface {
 	GetUsage(context.Context, *FileSpaceRequest) (*FileUsage, error)
 	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(context.Context, *FileTicketRequest) (*FileTicket, error)
+	// SignURLs returns read-only download URLs with an expiry for files of a space, like presigned URLs in S3. It reads no file and
+	// stores nothing: each download checks that the file exists in this space and may be served. It needs feature level 18.
+	SignURLs(context.Context, *SignFileURLsRequest) (*SignFileURLsResponse, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(context.Context, *ListFilesRequest) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
@@ -249,7 +266,7 @@ type FilesServer interface {
 	UpdateFile(context.Context, *UpdateFileRequest) (*FileInfo, error)
 	// DeleteFile deletes a file with its shares and derived files. Before retain_until, it fails with CONFLICT.
 	DeleteFile(context.Context, *FileRequest) (*FileDeletion, error)
-	// CreateShare returns a secret download URL for a file, similar to a presigned URL.
+	// CreateShare returns a secret download URL for a file, which can be revoked and can have a download limit.
 	CreateShare(context.Context, *CreateFileShareRequest) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(context.Context, *FileShareRequest) (*FileDeletion, error)
@@ -282,6 +299,9 @@ func (UnimplementedFilesServer) GetUsage(context.Context, *FileSpaceRequest) (*F
 }
 func (UnimplementedFilesServer) CreateTicket(context.Context, *FileTicketRequest) (*FileTicket, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateTicket not implemented")
+}
+func (UnimplementedFilesServer) SignURLs(context.Context, *SignFileURLsRequest) (*SignFileURLsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method SignURLs not implemented")
 }
 func (UnimplementedFilesServer) ListFiles(context.Context, *ListFilesRequest) (*ListFilesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListFiles not implemented")
@@ -432,6 +452,24 @@ func _Files_CreateTicket_Handler(srv interface{}, ctx context.Context, dec func(
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FilesServer).CreateTicket(ctx, req.(*FileTicketRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Files_SignURLs_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SignFileURLsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FilesServer).SignURLs(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Files_SignURLs_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FilesServer).SignURLs(ctx, req.(*SignFileURLsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -610,6 +648,10 @@ var Files_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "CreateTicket",
 			Handler:    _Files_CreateTicket_Handler,
+		},
+		{
+			MethodName: "SignURLs",
+			Handler:    _Files_SignURLs_Handler,
 		},
 		{
 			MethodName: "ListFiles",

@@ -148,6 +148,7 @@ func canDeleteRow(f *state.File) bool {
 // The field names that can appear in Update.Fields.
 const (
 	FieldName        = "name"
+	FieldServedType  = "served_type"
 	FieldTags        = "tags"
 	FieldMetadata    = "metadata"
 	FieldReaders     = "readers"
@@ -170,6 +171,8 @@ func update(tx *fsm.Tx, req *state.Update) (*state.File, error) {
 			switch field {
 			case FieldName:
 				f.Name = req.Changes.Name
+			case FieldServedType:
+				f.ServedType = req.Changes.ServedType
 			case FieldTags:
 				f.Tags = req.Changes.Tags
 			case FieldMetadata:

@@ -132,6 +132,9 @@ func rewind(tx *fsm.Tx, key []byte, r fsm.Rewind) error {
 
 			for _, s := range f.Shares {
 				fsm.RewindTimes(r.Deadline, &s.ExpiresAt)
+				for _, d := range s.Recent {
+					fsm.RewindTimes(r.Deadline, &d.ResumableUntil)
+				}
 			}
 		}),
 		byIdempotencyKey.Rewind(tx, key, func(k *state.Keyed) { fsm.RewindTimes(r.Deadline, &k.KeepUntil) }),

@@ -1,13 +1,11 @@
 package files
 
 import (
-	"cmp"
 	"context"
 	"encoding/hex"
-	"errors"
 	"fmt"
 	"io"
-	"mime"
+	"net"
 	"net/http"
 	"slices"
 	"strings"
@@ -93,27 +91,20 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 		}
 	}
 
-	if access.From(ctx) == nil {
-		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
-			return err
-		}
-	}
-	content, err := s.store.Open(ctx, f)
-	if err != nil {
-		return err
-	}
-	defer content.Close()
-
-	return serveFile(w, r, f, content, caching)
+	return s.serveFile(w, r, f, delivery{cacheControl: caching})
 }
 
 // cacheControl returns the Cache-Control value for a public file that expires at expiresAt, in Unix milliseconds. 0 means never.
 func cacheControl(expiresAt int64, now time.Time) string {
-	maxAge := maxCacheAge
+	return fmt.Sprintf("public, max-age=%d, immutable", cacheSeconds(maxCacheAge, expiresAt, now))
+}
+
+// cacheSeconds returns maxAge in seconds, shortened so that no cache keeps a file after expiresAt.
+func cacheSeconds(maxAge time.Duration, expiresAt int64, now time.Time) int64 {
 	if expiresAt != 0 {
-		maxAge = min(maxAge, max(time.UnixMilli(expiresAt).Sub(now), 0))
+		maxAge = min(maxAge, time.UnixMilli(expiresAt).Sub(now))
 	}
-	return fmt.Sprintf("public, max-age=%d, immutable", maxAge/time.Second)
+	return int64(max(maxAge, 0) / time.Second)
 }
 
 // findReadable returns a file if its space is public or the client may read it.
@@ -168,7 +159,11 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	ctx := r.Context()
-	ref := &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID}
+	ref := &state.ShareRef{Ref: &state.Ref{File: id}, Share: shareID, IsRange: r.Header.Get("Range") != ""}
+	if serve.AllHaveLevel(s.node, fsm.FileReviewLevel) {
+		ref.Client = s.downloaderID(r, shareID)
+	}
+
 	f, err := store.Do[state.File](ctx, s.node, machine.OpShared, ref)
 	if err != nil {
 		return shareError(err)
@@ -181,25 +176,21 @@ func (s *service) shared(w http.ResponseWriter, r *http.Request) error {
 		return withRetryAfter(w, err)
 	}
 
-	if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
-		return err
-	}
-	content, err := s.store.Open(ctx, f)
-	if err != nil {
-		return err
-	}
-	defer content.Close()
-
+	how := delivery{cacheControl: cacheControlNoStore}
 	if machine.ShareOf(f, shareID).MaxDownloads > 0 && r.Method != http.MethodHead {
-		// Fetch the first block before counting the download, so that one that cannot start does not count against max_downloads.
-		if _, err := content.Read(nil); err != nil && !errors.Is(err, io.EOF) {
-			return err
-		}
-		if _, err := store.Do[state.Empty](ctx, s.node, machine.OpUseShare, ref); err != nil {
+		how.beforeContent = func() error {
+			_, err := store.Do[state.Empty](ctx, s.node, machine.OpUseShare, ref)
 			return shareError(err)
 		}
 	}
-	return serveFile(w, r, f, content, cacheControlNoStore)
+	return s.serveFile(w, r, f, how)
+}
+
+// downloaderID identifies the client of a share by its IP address and user agent. A cookie would not work, because responses are
+// sandboxed and download managers keep none.
+func (s *service) downloaderID(r *http.Request, shareID []byte) []byte {
+	host, _, _ := net.SplitHostPort(serve.ClientAddress(r.Context())) // "" if the address is unknown
+	return s.signer.Derive("downloader", hex.EncodeToString(shareID), host, r.UserAgent())
 }
 
 func shareError(err error) error {
@@ -209,47 +200,38 @@ func shareError(err error) error {
 	return err
 }
 
-// isSafeInline reports whether a content type is safe to display inline. All other types are served as attachments, so that an upload
-// cannot run as a web page.
-func isSafeInline(contentType string) bool {
-	raster := []string{"image/jpeg", "image/png", "image/apng", "image/gif", "image/webp", "image/avif", "image/bmp", "image/tiff", "image/heic"}
-	return slices.Contains(raster, contentType) || strings.HasPrefix(contentType, "audio/") || strings.HasPrefix(contentType, "video/")
-}
-
-// disposition returns the Content-Disposition header for a file.
-func disposition(f *state.File) string {
-	kind := "attachment"
-	if isSafeInline(f.ContentType) {
-		kind = "inline"
+// serveFile writes the response to a download, with support for ranges and conditional requests.
+func (s *service) serveFile(w http.ResponseWriter, r *http.Request, f *state.File, how delivery) error {
+	// A service worker would run in the origin of the node, outside the sandbox.
+	if r.Header.Get("Service-Worker") != "" {
+		return serve.Errorf(serve.PermissionDenied, "a file cannot be registered as a service worker")
 	}
 
-	name := f.Name[strings.LastIndexAny(f.Name, `/\`)+1:] // strip any directories
-	if strings.Trim(name, ".") == "" {
-		return kind
+	ctx := r.Context()
+	if access.From(ctx) == nil {
+		if err := serve.Trust(ctx, access.Visitor(ctx)); err != nil {
+			return err
+		}
 	}
-	return cmp.Or(mime.FormatMediaType(kind, map[string]string{"filename": name}), kind)
-}
 
-// serveFile writes the response to a download, with support for ranges and conditional requests. caching is the Cache-Control value.
-func serveFile(w http.ResponseWriter, r *http.Request, f *state.File, content *store.Reader, caching string) error {
+	content, err := s.store.Open(ctx, f)
+	if err != nil {
+		return err
+	}
+	defer content.Close()
+
 	if strings.Count(r.Header.Get("Range"), ",") >= maxRanges || r.Header.Get("Range") == "bytes=-0" { // for "bytes=-0", net/http would send an invalid Content-Range
 		r.Header.Del("Range")
 	}
 
-	delayed := &delayedHeaderWriter{to: w, header: http.Header{
-		"Content-Type": {f.ContentType}, "Content-Disposition": {disposition(f)}, "Cache-Control": {caching},
-		"Etag": {`"` + hex.EncodeToString(f.Id) + `"`}, "Referrer-Policy": {"no-referrer"},
-		"X-Content-Type-Options": {"nosniff"}, "Content-Security-Policy": {"sandbox"},
-	}}
-
+	delayed := &delayedHeaderWriter{to: w, header: how.header(f, s.spaces.Of(f.Space)), beforeContent: how.beforeContent}
 	blobs.ServeContent(delayed, r, time.UnixMilli(f.FinishedAt), content)
 	if err := content.Err(); err != nil && !delayed.headerSent {
 		return err
 	}
 
 	// If a read failed after the headers were sent, the client notices because the body is shorter than Content-Length.
-	delayed.sendHeader()
-	return nil
+	return delayed.sendHeader()
 }
 
 // delayedHeaderWriter delays the response headers until the first body write, so that a failure of the first read can still be reported
@@ -259,6 +241,9 @@ type delayedHeaderWriter struct {
 	header     http.Header
 	status     int
 	headerSent bool
+
+	beforeContent func() error // see delivery; may be nil
+	err           error        // the result of beforeContent
 }
 
 // Header implements http.ResponseWriter.
@@ -269,13 +254,22 @@ func (w *delayedHeaderWriter) WriteHeader(status int) { w.status = status }
 
 // Write implements http.ResponseWriter.
 func (w *delayedHeaderWriter) Write(p []byte) (int, error) {
-	w.sendHeader()
+	if err := w.sendHeader(); err != nil {
+		return 0, err
+	}
 	return w.to.Write(p)
 }
 
-func (w *delayedHeaderWriter) sendHeader() {
-	if w.headerSent {
-		return
+func (w *delayedHeaderWriter) sendHeader() error {
+	if w.headerSent || w.err != nil {
+		return w.err
+	}
+
+	hasContent := w.status == http.StatusOK || w.status == http.StatusPartialContent
+	if hasContent && w.beforeContent != nil {
+		if w.err = w.beforeContent(); w.err != nil {
+			return w.err
+		}
 	}
 
 	w.headerSent = true
@@ -287,6 +281,7 @@ func (w *delayedHeaderWriter) sendHeader() {
 	}
 
 	w.to.WriteHeader(w.status)
+	return nil
 }
 
 // thumbnail implements GetThumbnail. The response is empty unless the file has a JPEG thumbnail of at most maxThumbnailBytes.

@@ -33,6 +33,7 @@ const (
 	derivedRoute    = "GET /api/v1/files/{file_id}/derived/{name}"
 	putDerivedRoute = "PUT /api/v1/files/{file_id}/derived/{name}"
 	shareRoute      = "GET " + secret.SharePath + "{share}"
+	signedRoute     = "GET " + secret.SignedPath + "{token}"
 	uploadPath      = secret.UploadPath + "{upload}"
 )
 
@@ -46,12 +47,12 @@ var Type = serve.Type{
 	State:     machine.Type(),
 	Services:  []protoreflect.FullName{"holdfast.files.v1.Files"},
 	Routes:    routes(),
-	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, contentRoute, derivedRoute, putDerivedRoute, shareRoute}),
+	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, contentRoute, derivedRoute, putDerivedRoute, shareRoute, signedRoute}),
 	Settings:  []serve.AnySettingKind{space.Settings, secret.Settings},
 	Open:      open,
 }
 
-// routes returns the routes that browsers may call directly: with a ticket, or with a signed upload or share URL.
+// routes returns the routes that browsers may call directly: with a ticket, or with a signature in the URL.
 func routes() []serve.Route {
 	all := []serve.Route{
 		{Pattern: putRoute, Ticket: true},
@@ -67,7 +68,7 @@ func routes() []serve.Route {
 		{Pattern: derivedRoute, Ticket: true, TicketOptional: true},
 	}
 
-	for _, pattern := range slices.Concat(uploadRoutes, []string{shareRoute}) {
+	for _, pattern := range slices.Concat(uploadRoutes, []string{shareRoute, signedRoute}) {
 		all = append(all, serve.Route{Pattern: pattern, AnyOrigin: true})
 	}
 	return all
@@ -122,6 +123,7 @@ func (s *service) ops() []serve.Op {
 		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
 		serve.On(serve.Handled("GetUsage", 0, serve.Read, serve.Traffic, s.usage), spaceOfRequest),
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),
+		serve.On(serve.Handled("SignURLs", 0, serve.Read, serve.DataRead, s.signURLs), (*pb.SignFileURLsRequest).GetSpace),
 		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
 
 		// These requests contain a file id but no space, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
@@ -141,6 +143,7 @@ func (s *service) ops() []serve.Op {
 		serve.HTTP(contentRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),
+		serve.HTTP(signedRoute, serve.Read, serve.Traffic, withStatus(s.signed)).Public(),
 	}
 
 	// tus clients send one idempotency key with all requests of an upload. These need no record to take effect once: the URL

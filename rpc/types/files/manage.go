@@ -85,6 +85,10 @@ func (s *service) planUpdate(req *pb.UpdateFileRequest, who serve.RequestIdentit
 	if ref.User != "" && slices.Contains(update.Fields, machine.FieldRetainUntil) {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket cannot change retain_until"))
 	}
+	if slices.Contains(update.Fields, machine.FieldServedType) {
+		update.Changes.ServedType = parseServedType(&c, "served_type", req.GetServedType())
+		c.Add(s.checkMaySetServedType(ref))
+	}
 	if c.Err != nil {
 		return serve.Step{}, c.Err
 	}
@@ -96,6 +100,7 @@ func changedFields(c *check.Fields, req *pb.UpdateFileRequest) (fields []string)
 	isSet := map[string]bool{
 		machine.FieldName: req.Name != nil, machine.FieldTags: len(req.Tags) > 0, machine.FieldMetadata: len(req.Metadata) > 0,
 		machine.FieldReaders: len(req.Readers) > 0, machine.FieldExpiresAt: req.ExpiresAt != nil, machine.FieldRetainUntil: req.RetainUntil != nil,
+		machine.FieldServedType: req.ServedType != nil,
 	}
 
 	for _, field := range req.Clear {

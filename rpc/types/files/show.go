@@ -48,6 +48,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 		Sha256: hex.EncodeToString(f.Sha256), ContentType: f.ContentType, State: machine.StateOf(f), Reason: f.Reason, Scan: scanOf(f),
 		Metadata: make(map[string]string), Tags: f.Tags, Url: s.signer.ContentURL(settings, f.Id, ""),
 		CreatedAt: timestamp(f.CreatedAt), ExpiresAt: timestamp(machine.ExpiryOf(f)), RetainUntil: timestamp(f.RetainUntil),
+		ServedType: f.ServedType,
 	}
 
 	entries := f.Metadata

@@ -613,9 +613,13 @@ func (x *AddShare) GetMaxDownloads() uint32 {
 }
 
 type ShareRef struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Ref           *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
-	Share         []byte                 `protobuf:"bytes,2,opt,name=share,proto3" json:"share,omitempty"`
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ref   *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	Share []byte                 `protobuf:"bytes,2,opt,name=share,proto3" json:"share,omitempty"`
+	// A keyed hash that identifies the downloading client. From feature level 18 on.
+	Client []byte `protobuf:"bytes,3,opt,name=client,proto3" json:"client,omitempty"`
+	// True for a range request, which may continue a recent download of the same client.
+	IsRange       bool `protobuf:"varint,4,opt,name=is_range,json=isRange,proto3" json:"is_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -662,6 +666,20 @@ func (x *ShareRef) GetShare() []byte {
 		return x.Share
 	}
 	return nil
+}
+
+func (x *ShareRef) GetClient() []byte {
+	if x != nil {
+		return x.Client
+	}
+	return nil
+}
+
+func (x *ShareRef) GetIsRange() bool {
+	if x != nil {
+		return x.IsRange
+	}
+	return false
 }
 
 // Checked records the background work that the leader has completed for one revision of a file.
@@ -1160,10 +1178,12 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.holdfast.filestate.v1.RefR\x03ref\x12\x14\n" +
 	"\x05share\x18\x02 \x01(\fR\x05share\x12\x1a\n" +
 	"\blifetime\x18\x03 \x01(\x03R\blifetime\x12#\n" +
-	"\rmax_downloads\x18\x04 \x01(\rR\fmaxDownloads\"N\n" +
+	"\rmax_downloads\x18\x04 \x01(\rR\fmaxDownloads\"\x81\x01\n" +
 	"\bShareRef\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.holdfast.filestate.v1.RefR\x03ref\x12\x14\n" +
-	"\x05share\x18\x02 \x01(\fR\x05share\"\x8a\x01\n" +
+	"\x05share\x18\x02 \x01(\fR\x05share\x12\x16\n" +
+	"\x06client\x18\x03 \x01(\fR\x06client\x12\x19\n" +
+	"\bis_range\x18\x04 \x01(\bR\aisRange\"\x8a\x01\n" +
 	"\aChecked\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x1a\n" +
 	"\brevision\x18\x02 \x01(\x04R\brevision\x125\n" +

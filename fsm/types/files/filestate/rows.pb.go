@@ -155,8 +155,10 @@ type File struct {
 	// The intermediate SHA-256 state at offset, during the upload.
 	HashState []byte `protobuf:"bytes,18,opt,name=hash_state,json=hashState,proto3" json:"hash_state,omitempty"`
 	// The first bytes of the content, kept until the content type has been detected.
-	Head           []byte `protobuf:"bytes,19,opt,name=head,proto3" json:"head,omitempty"`
-	ContentType    string `protobuf:"bytes,20,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	Head        []byte `protobuf:"bytes,19,opt,name=head,proto3" json:"head,omitempty"`
+	ContentType string `protobuf:"bytes,20,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
+	// The Content-Type of downloads, if the application has set one. From feature level 18 on.
+	ServedType     string `protobuf:"bytes,50,opt,name=served_type,json=servedType,proto3" json:"served_type,omitempty"`
 	Sha256         []byte `protobuf:"bytes,21,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	ExpectedSha256 []byte `protobuf:"bytes,22,opt,name=expected_sha256,json=expectedSha256,proto3" json:"expected_sha256,omitempty"`
 	// The file was concatenated from partial uploads. For a partial upload: it has been used in a concatenation.
@@ -365,6 +367,13 @@ func (x *File) GetHead() []byte {
 func (x *File) GetContentType() string {
 	if x != nil {
 		return x.ContentType
+	}
+	return ""
+}
+
+func (x *File) GetServedType() string {
+	if x != nil {
+		return x.ServedType
 	}
 	return ""
 }
@@ -913,8 +922,10 @@ type Share struct {
 	Id        []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	ExpiresAt int64                  `protobuf:"varint,2,opt,name=expires_at,json=expiresAt,proto3" json:"expires_at,omitempty"`
 	// 0 means no limit.
-	MaxDownloads  uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
-	Downloads     uint32 `protobuf:"varint,4,opt,name=downloads,proto3" json:"downloads,omitempty"`
+	MaxDownloads uint32 `protobuf:"varint,3,opt,name=max_downloads,json=maxDownloads,proto3" json:"max_downloads,omitempty"`
+	Downloads    uint32 `protobuf:"varint,4,opt,name=downloads,proto3" json:"downloads,omitempty"`
+	// The most recent counted downloads, oldest first. From feature level 18 on.
+	Recent        []*Download `protobuf:"bytes,5,rep,name=recent,proto3" json:"recent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -977,6 +988,67 @@ func (x *Share) GetDownloads() uint32 {
 	return 0
 }
 
+func (x *Share) GetRecent() []*Download {
+	if x != nil {
+		return x.Recent
+	}
+	return nil
+}
+
+// Download is a counted download of a share, which its client may continue with range requests.
+type Download struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A keyed hash that identifies the client.
+	Client         []byte `protobuf:"bytes,1,opt,name=client,proto3" json:"client,omitempty"`
+	ResumableUntil int64  `protobuf:"varint,2,opt,name=resumable_until,json=resumableUntil,proto3" json:"resumable_until,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *Download) Reset() {
+	*x = Download{}
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Download) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Download) ProtoMessage() {}
+
+func (x *Download) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Download.ProtoReflect.Descriptor instead.
+func (*Download) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *Download) GetClient() []byte {
+	if x != nil {
+		return x.Client
+	}
+	return nil
+}
+
+func (x *Download) GetResumableUntil() int64 {
+	if x != nil {
+		return x.ResumableUntil
+	}
+	return 0
+}
+
 // Usage is the usage of a space in one shard. After a split, only the sum over all shards is meaningful.
 type Usage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -992,7 +1064,7 @@ type Usage struct {
 
 func (x *Usage) Reset() {
 	*x = Usage{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1004,7 +1076,7 @@ func (x *Usage) String() string {
 func (*Usage) ProtoMessage() {}
 
 func (x *Usage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1017,7 +1089,7 @@ func (x *Usage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Usage.ProtoReflect.Descriptor instead.
 func (*Usage) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Usage) GetTypes() []*TypeUsage {
@@ -1059,7 +1131,7 @@ type TypeUsage struct {
 
 func (x *TypeUsage) Reset() {
 	*x = TypeUsage{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +1143,7 @@ func (x *TypeUsage) String() string {
 func (*TypeUsage) ProtoMessage() {}
 
 func (x *TypeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +1156,7 @@ func (x *TypeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypeUsage.ProtoReflect.Descriptor instead.
 func (*TypeUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TypeUsage) GetContentType() string {
@@ -1122,7 +1194,7 @@ type Day struct {
 
 func (x *Day) Reset() {
 	*x = Day{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1134,7 +1206,7 @@ func (x *Day) String() string {
 func (*Day) ProtoMessage() {}
 
 func (x *Day) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1147,7 +1219,7 @@ func (x *Day) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Day.ProtoReflect.Descriptor instead.
 func (*Day) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Day) GetDay() uint32 {
@@ -1197,7 +1269,7 @@ type Keyed struct {
 
 func (x *Keyed) Reset() {
 	*x = Keyed{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1209,7 +1281,7 @@ func (x *Keyed) String() string {
 func (*Keyed) ProtoMessage() {}
 
 func (x *Keyed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1222,7 +1294,7 @@ func (x *Keyed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Keyed.ProtoReflect.Descriptor instead.
 func (*Keyed) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Keyed) GetFile() []byte {
@@ -1247,7 +1319,7 @@ type Empty struct {
 
 func (x *Empty) Reset() {
 	*x = Empty{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1259,7 +1331,7 @@ func (x *Empty) String() string {
 func (*Empty) ProtoMessage() {}
 
 func (x *Empty) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1272,14 +1344,14 @@ func (x *Empty) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Empty.ProtoReflect.Descriptor instead.
 func (*Empty) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\x90\v\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xb1\v\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1302,7 +1374,9 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
 	"hash_state\x18\x12 \x01(\fR\thashState\x12\x12\n" +
 	"\x04head\x18\x13 \x01(\fR\x04head\x12!\n" +
-	"\fcontent_type\x18\x14 \x01(\tR\vcontentType\x12\x16\n" +
+	"\fcontent_type\x18\x14 \x01(\tR\vcontentType\x12\x1f\n" +
+	"\vserved_type\x182 \x01(\tR\n" +
+	"servedType\x12\x16\n" +
 	"\x06sha256\x18\x15 \x01(\fR\x06sha256\x12'\n" +
 	"\x0fexpected_sha256\x18\x16 \x01(\fR\x0eexpectedSha256\x12\x16\n" +
 	"\x06joined\x18\x17 \x01(\bR\x06joined\x121\n" +
@@ -1354,13 +1428,17 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\x03R\x04size\x12!\n" +
-	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\"y\n" +
+	"\fcontent_type\x18\x04 \x01(\tR\vcontentType\"\xb2\x01\n" +
 	"\x05Share\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x1d\n" +
 	"\n" +
 	"expires_at\x18\x02 \x01(\x03R\texpiresAt\x12#\n" +
 	"\rmax_downloads\x18\x03 \x01(\rR\fmaxDownloads\x12\x1c\n" +
-	"\tdownloads\x18\x04 \x01(\rR\tdownloads\"\x98\x01\n" +
+	"\tdownloads\x18\x04 \x01(\rR\tdownloads\x127\n" +
+	"\x06recent\x18\x05 \x03(\v2\x1f.holdfast.filestate.v1.DownloadR\x06recent\"K\n" +
+	"\bDownload\x12\x16\n" +
+	"\x06client\x18\x01 \x01(\fR\x06client\x12'\n" +
+	"\x0fresumable_until\x18\x02 \x01(\x03R\x0eresumableUntil\"\x98\x01\n" +
 	"\x05Usage\x126\n" +
 	"\x05types\x18\x01 \x03(\v2 .holdfast.filestate.v1.TypeUsageR\x05types\x12\x1f\n" +
 	"\vother_bytes\x18\x02 \x01(\x12R\n" +
@@ -1406,7 +1484,7 @@ func file_holdfast_filestate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_filestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_holdfast_filestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_holdfast_filestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_holdfast_filestate_v1_rows_proto_goTypes = []any{
 	(Kind)(0),         // 0: holdfast.filestate.v1.Kind
 	(Phase)(0),        // 1: holdfast.filestate.v1.Phase
@@ -1418,11 +1496,12 @@ var file_holdfast_filestate_v1_rows_proto_goTypes = []any{
 	(*Step)(nil),      // 7: holdfast.filestate.v1.Step
 	(*Derived)(nil),   // 8: holdfast.filestate.v1.Derived
 	(*Share)(nil),     // 9: holdfast.filestate.v1.Share
-	(*Usage)(nil),     // 10: holdfast.filestate.v1.Usage
-	(*TypeUsage)(nil), // 11: holdfast.filestate.v1.TypeUsage
-	(*Day)(nil),       // 12: holdfast.filestate.v1.Day
-	(*Keyed)(nil),     // 13: holdfast.filestate.v1.Keyed
-	(*Empty)(nil),     // 14: holdfast.filestate.v1.Empty
+	(*Download)(nil),  // 10: holdfast.filestate.v1.Download
+	(*Usage)(nil),     // 11: holdfast.filestate.v1.Usage
+	(*TypeUsage)(nil), // 12: holdfast.filestate.v1.TypeUsage
+	(*Day)(nil),       // 13: holdfast.filestate.v1.Day
+	(*Keyed)(nil),     // 14: holdfast.filestate.v1.Keyed
+	(*Empty)(nil),     // 15: holdfast.filestate.v1.Empty
 }
 var file_holdfast_filestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.filestate.v1.File.kind:type_name -> holdfast.filestate.v1.Kind
@@ -1434,12 +1513,13 @@ var file_holdfast_filestate_v1_rows_proto_depIdxs = []int32{
 	9,  // 6: holdfast.filestate.v1.File.shares:type_name -> holdfast.filestate.v1.Share
 	6,  // 7: holdfast.filestate.v1.Page.parts:type_name -> holdfast.filestate.v1.Part
 	3,  // 8: holdfast.filestate.v1.Step.metadata:type_name -> holdfast.filestate.v1.Entry
-	11, // 9: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
-	10, // [10:10] is the sub-list for method output_type
-	10, // [10:10] is the sub-list for method input_type
-	10, // [10:10] is the sub-list for extension type_name
-	10, // [10:10] is the sub-list for extension extendee
-	0,  // [0:10] is the sub-list for field type_name
+	10, // 9: holdfast.filestate.v1.Share.recent:type_name -> holdfast.filestate.v1.Download
+	12, // 10: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	11, // [11:11] is the sub-list for extension type_name
+	11, // [11:11] is the sub-list for extension extendee
+	0,  // [0:11] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_filestate_v1_rows_proto_init() }
@@ -1453,7 +1533,7 @@ func file_holdfast_filestate_v1_rows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_rows_proto_rawDesc), len(file_holdfast_filestate_v1_rows_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   13,
+			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -1,5 +1,5 @@
-// Package secret signs and verifies the credentials that give access to files without an API key: tickets, upload URLs and share
-// URLs. Like presigned URLs, they are verified by their signature and are not stored. The signing key is in the catalog.
+// Package secret signs and verifies the credentials that give access to files without an API key: tickets, and upload, share and
+// download URLs. Like presigned URLs, they are verified by their signature and are not stored. The signing key is in the catalog.
 package secret
 
 import (
@@ -28,6 +28,7 @@ const Area = "files"
 const (
 	UploadPath = "/api/v1/uploads/"
 	SharePath  = "/api/v1/shares/"
+	SignedPath = "/api/v1/signed/"
 )
 
 // ShareIDSize is the size in bytes of the id of a share, which is a revocable download link for one file.

@@ -37,14 +37,24 @@ func New(c *cli.CLI) *cobra.Command {
 			Use: "update ID", Short: "Replace fields of a file", Example: "  holdfast file update " + exampleID + " --tag invoice --retain-until 3650d",
 			Method: service + "UpdateFile", Args: id, Table: infoTable,
 			Flags: cli.Help{
-				"name": "name for downloads", "tags as tag": "tag; repeatable", "metadata": "NAME=VALUE; repeatable",
+				"served_type": "Content-Type of downloads, such as text/css", "name": "name for downloads", "tags as tag": "tag; repeatable", "metadata": "NAME=VALUE; repeatable",
 				"readers as reader": "user who may read it with a ticket; repeatable", "expires_at": "delete it after this duration, or at this time",
 				"retain_until as retain-until": "prevent its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
 			},
 		},
 		cli.RPCCommand{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
 		cli.RPCCommand{
-			Use: "share ID", Short: "Create a share link for a file, like a presigned URL", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
+			Use: "sign SPACE", Short: "Create read-only download URLs with an expiry, like presigned URLs",
+			Example: "  holdfast file sign photos --file " + exampleID + " --derived thumbnail.jpg --expires-in 10m",
+			Method:  service + "SignURLs", Args: []string{"space"}, Table: signedURLsTable,
+			Flags: cli.Help{
+				"file_ids as file": "id of a file; repeatable", "derived": "serve this derived file instead, such as thumbnail.jpg",
+				"expires_in in seconds": "minimum validity period (default 1h)", "disposition": "inline or attachment",
+				"filename": "name under which a browser saves the download", "content_type": "Content-Type of the download",
+			},
+		},
+		cli.RPCCommand{
+			Use: "share ID", Short: "Create a revocable share link for a file", Example: "  holdfast file share " + exampleID + " --expires-in 1h --max-downloads 3",
 			Method: service + "CreateShare", Args: id, Columns: []string{"url", "share_id", "expires_at"}, Vertical: true,
 			Flags: cli.Help{"expires_in in seconds": "validity period (default 24h)", "max_downloads": "maximum number of downloads (default unlimited)"},
 		},
@@ -121,6 +131,7 @@ func infoTable(response proto.Message) *cli.Table {
 	}
 
 	t.AddField("type", f.ContentType)
+	t.AddField("served as", f.ServedType)
 	t.AddField("sha256", f.Sha256)
 	t.AddField("scan", f.Scan)
 	t.AddField("tags", strings.Join(f.Tags, ", "))
@@ -145,6 +156,15 @@ func infoTable(response proto.Message) *cli.Table {
 	}
 
 	t.AddField("url", f.Url)
+	return t
+}
+
+func signedURLsTable(response proto.Message) *cli.Table {
+	signed := response.(*pb.SignFileURLsResponse)
+	t := &cli.Table{Header: []string{"url", "expires"}}
+	for _, url := range signed.Urls {
+		t.Add(url, cli.FormatTime(signed.ExpiresAt))
+	}
 	return t
 }
 
