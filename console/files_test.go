@@ -50,3 +50,15 @@ func TestFilesAreShownWithPreviewsAndDeleted(t *testing.T) {
 		c.get("file?id=" + photo).submit("file-delete").submit("file-delete").has("Deleted the file").lacks(photo)
 	})
 }
+
+func TestStepsOfFilesAreRunAgain(t *testing.T) {
+	run(t, func(t *testing.T, c *site) {
+		must(pb.NewFilesClient(c.conn).PutSpace(t.Context(), &pb.FileSpace{Space: "photos", Steps: []string{"scan"}}))
+		id := c.upload("POST", "spaces/photos/files", "a")
+
+		c.as("write:files").get("file?id=" + id).status(200).lacks("file-rerun")
+		c.get("file?id=" + id).submit("file-rerun").submit("file-rerun").has("Scheduled the step")
+		c.get("file-usage?space=photos").submit("file-space-rerun").submit("file-space-rerun").has("for 1 of 1 files")
+		c.get("file-usage?space=photos&step=scan&cursor=next").has("Continue with older files")
+	})
+}

@@ -28,6 +28,8 @@ type SpaceConfig struct {
 	// Steps are the processing steps of each new file: "scan", "image", "video", "text", or a step that your own workers run; see
 	// [Queue].
 	Steps []string
+	// RequiredSteps are the entries of Steps that a file must pass before it is served. The scan is always required.
+	RequiredSteps []string
 	// Images are the images that the "image" step generates in addition to thumbnail.jpg.
 	Images []ImageSize
 	// ServeUnscanned serves the files that the virus scanner could not check.
@@ -38,7 +40,7 @@ type SpaceConfig struct {
 	// CDNURL is the base of the URLs of a public space's files.
 	CDNURL *string
 
-	// WebhookURL receives the events file.ready and file.deleted. Only an admin of all spaces may set or read it.
+	// WebhookURL receives the events file.ready, file.refused and file.deleted. Only an admin of all spaces may set or read it.
 	WebhookURL *string
 	// WebhookSecret signs the events: "whsec_" followed by 24 to 64 bytes in base64. It is never returned. If it is empty, the stored
 	// secret is kept.
@@ -103,6 +105,7 @@ func (c SpaceConfig) request(name string) (*filespb.FileSpace, error) {
 		Types:          c.ContentTypes,
 		StorageClass:   c.StorageClass,
 		Steps:          c.Steps,
+		RequiredSteps:  c.RequiredSteps,
 		ServeUnscanned: c.ServeUnscanned,
 		Public:         c.Public,
 		CdnUrl:         c.CDNURL,
@@ -129,6 +132,9 @@ func (c SpaceConfig) request(name string) (*filespb.FileSpace, error) {
 	if isEmptied(c.Steps) {
 		req.Clear = append(req.Clear, "steps")
 	}
+	if isEmptied(c.RequiredSteps) {
+		req.Clear = append(req.Clear, "required_steps")
+	}
 	if isEmptied(c.Images) {
 		req.Clear = append(req.Clear, "images")
 	}
@@ -142,6 +148,7 @@ func spaceInfoOf(space *filespb.FileSpace) *SpaceInfo {
 		ContentTypes:   space.Types,
 		StorageClass:   space.StorageClass,
 		Steps:          space.Steps,
+		RequiredSteps:  space.RequiredSteps,
 		ServeUnscanned: space.ServeUnscanned,
 		Public:         space.Public,
 		CDNURL:         space.CdnUrl,

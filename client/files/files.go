@@ -28,9 +28,9 @@ type State string
 // The states of a file.
 const (
 	Uploading  State = filespb.Uploading  // content is still missing
-	Processing State = filespb.Processing // a processing step has no result yet
+	Processing State = filespb.Processing // a processing step has no result yet, or a required one has failed
 	Ready      State = filespb.Ready      // every processing step has a result
-	Refused    State = filespb.Refused    // the file was rejected because of its type, its digest or a virus
+	Refused    State = filespb.Refused    // the file was rejected because of its type or its digest, or by a step
 )
 
 // File describes a file. Use [Service.Open] to read its content.
@@ -101,7 +101,7 @@ func fileOf(info *filespb.FileInfo) *File {
 	}
 
 	for _, s := range info.Steps {
-		file.Steps = append(file.Steps, Step{Name: s.Name, State: StepState(s.State), Reason: s.Reason, TaskID: s.TaskId})
+		file.Steps = append(file.Steps, Step{Name: s.Name, State: StepState(s.State), Reason: s.Reason, TaskID: s.TaskId, Run: s.Run})
 	}
 	for _, d := range info.Derived {
 		file.Derived = append(file.Derived, DerivedFile{Name: d.Name, Size: d.Size, ContentType: d.ContentType, URL: d.Url})

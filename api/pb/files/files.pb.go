@@ -38,6 +38,8 @@ type FileSpace struct {
 	Types []string `protobuf:"bytes,4,rep,name=types,proto3" json:"types,omitempty"`
 	// The processing steps for each new file: scan, image, video, text, or custom steps that your own workers run.
 	Steps []string `protobuf:"bytes,5,rep,name=steps,proto3" json:"steps,omitempty"`
+	// The entries of steps that a file must pass before it is served. The scan is always required.
+	RequiredSteps []string `protobuf:"bytes,19,rep,name=required_steps,json=requiredSteps,proto3" json:"required_steps,omitempty"`
 	// The images that the image step generates in addition to thumbnail.jpg.
 	Images []*ImageSize `protobuf:"bytes,6,rep,name=images,proto3" json:"images,omitempty"`
 	// Serves files that the scanner could not check.
@@ -50,7 +52,7 @@ type FileSpace struct {
 	StorageClass *string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3,oneof" json:"storage_class,omitempty"`
 	// New files expire after this many days. 0 means never.
 	ExpireDays *uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3,oneof" json:"expire_days,omitempty"`
-	// The URL that receives file.ready and file.deleted events. Only an admin of all spaces may set or read it.
+	// The URL that receives the events file.ready, file.refused and file.deleted. Only an admin of all spaces may set or read it.
 	WebhookUrl *string `protobuf:"bytes,12,opt,name=webhook_url,json=webhookUrl,proto3,oneof" json:"webhook_url,omitempty"`
 	// The secret that signs webhook events: whsec_ followed by 24 to 64 bytes in base64. It is never returned. Without one, the stored
 	// secret is kept until webhook_url is removed.
@@ -129,6 +131,13 @@ func (x *FileSpace) GetTypes() []string {
 func (x *FileSpace) GetSteps() []string {
 	if x != nil {
 		return x.Steps
+	}
+	return nil
+}
+
+func (x *FileSpace) GetRequiredSteps() []string {
+	if x != nil {
+		return x.RequiredSteps
 	}
 	return nil
 }
@@ -1535,10 +1544,12 @@ func (x *FileThumbnail) GetJpeg() []byte {
 type FileStep struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// waiting, running, done, skipped or failed. A step is running as soon as it has a task.
-	State         string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
-	Reason        string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
-	TaskId        string `protobuf:"bytes,4,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// waiting, running, done, skipped, failed or rejected. A step is running as soon as it has a task.
+	State  string `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
+	TaskId string `protobuf:"bytes,4,opt,name=task_id,json=taskId,proto3" json:"task_id,omitempty"`
+	// The number of the current run. It is 0 for the run after the upload, and increases with each rerun.
+	Run           uint32 `protobuf:"varint,5,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1599,6 +1610,13 @@ func (x *FileStep) GetTaskId() string {
 		return x.TaskId
 	}
 	return ""
+}
+
+func (x *FileStep) GetRun() uint32 {
+	if x != nil {
+		return x.Run
+	}
+	return 0
 }
 
 type DerivedFile struct {
@@ -1979,14 +1997,16 @@ type FileStepReport struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
 	Name   string                 `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
-	// done, skipped or failed. For scan: clean, infected or unscanned.
+	// done, skipped, failed, or rejected to reject the file. For scan: clean, infected or unscanned.
 	State    string            `protobuf:"bytes,3,opt,name=state,proto3" json:"state,omitempty"`
 	Reason   string            `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	Metadata map[string]string `protobuf:"bytes,5,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// Search terms for ListFiles: at most 200 per step, and 400 per file.
 	Words []string `protobuf:"bytes,6,rep,name=words,proto3" json:"words,omitempty"`
 	// The file's SHA-256 in hex. Only for the "digest" step.
-	Sha256        string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	Sha256 string `protobuf:"bytes,7,opt,name=sha256,proto3" json:"sha256,omitempty"`
+	// The run from the task's payload.
+	Run           uint32 `protobuf:"varint,8,opt,name=run,proto3" json:"run,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2070,6 +2090,209 @@ func (x *FileStepReport) GetSha256() string {
 	return ""
 }
 
+func (x *FileStepReport) GetRun() uint32 {
+	if x != nil {
+		return x.Run
+	}
+	return 0
+}
+
+type RerunFileStepRequest struct {
+	state  protoimpl.MessageState `protogen:"open.v1"`
+	FileId string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
+	// A step of the file or of its space.
+	Name          string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RerunFileStepRequest) Reset() {
+	*x = RerunFileStepRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RerunFileStepRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RerunFileStepRequest) ProtoMessage() {}
+
+func (x *RerunFileStepRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RerunFileStepRequest.ProtoReflect.Descriptor instead.
+func (*RerunFileStepRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *RerunFileStepRequest) GetFileId() string {
+	if x != nil {
+		return x.FileId
+	}
+	return ""
+}
+
+func (x *RerunFileStepRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+type RerunSpaceStepRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	// A step of the space.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Selects only the files that lack the step, or for which it has failed, was skipped or has the verdict unscanned.
+	OnlyIncomplete bool `protobuf:"varint,3,opt,name=only_incomplete,json=onlyIncomplete,proto3" json:"only_incomplete,omitempty"`
+	// The number of files to examine. The default is 100, the maximum 1000.
+	PageSize uint32 `protobuf:"varint,4,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// The next_page_token of the previous call.
+	PageToken     string `protobuf:"bytes,5,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RerunSpaceStepRequest) Reset() {
+	*x = RerunSpaceStepRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RerunSpaceStepRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RerunSpaceStepRequest) ProtoMessage() {}
+
+func (x *RerunSpaceStepRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RerunSpaceStepRequest.ProtoReflect.Descriptor instead.
+func (*RerunSpaceStepRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{27}
+}
+
+func (x *RerunSpaceStepRequest) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *RerunSpaceStepRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *RerunSpaceStepRequest) GetOnlyIncomplete() bool {
+	if x != nil {
+		return x.OnlyIncomplete
+	}
+	return false
+}
+
+func (x *RerunSpaceStepRequest) GetPageSize() uint32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *RerunSpaceStepRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+type RerunSpaceStepResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number of files in this page.
+	Examined uint32 `protobuf:"varint,1,opt,name=examined,proto3" json:"examined,omitempty"`
+	// The number of those files for which the step will run.
+	Started uint32 `protobuf:"varint,2,opt,name=started,proto3" json:"started,omitempty"`
+	// Empty on the last page.
+	NextPageToken string `protobuf:"bytes,3,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RerunSpaceStepResponse) Reset() {
+	*x = RerunSpaceStepResponse{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RerunSpaceStepResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RerunSpaceStepResponse) ProtoMessage() {}
+
+func (x *RerunSpaceStepResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RerunSpaceStepResponse.ProtoReflect.Descriptor instead.
+func (*RerunSpaceStepResponse) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{28}
+}
+
+func (x *RerunSpaceStepResponse) GetExamined() uint32 {
+	if x != nil {
+		return x.Examined
+	}
+	return 0
+}
+
+func (x *RerunSpaceStepResponse) GetStarted() uint32 {
+	if x != nil {
+		return x.Started
+	}
+	return 0
+}
+
+func (x *RerunSpaceStepResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
 // StoredFileSpace is a setting in the catalog. It is not a part of the API.
 type StoredFileSpace struct {
 	state        protoimpl.MessageState `protogen:"open.v1"`
@@ -2088,7 +2311,7 @@ type StoredFileSpace struct {
 
 func (x *StoredFileSpace) Reset() {
 	*x = StoredFileSpace{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2100,7 +2323,7 @@ func (x *StoredFileSpace) String() string {
 func (*StoredFileSpace) ProtoMessage() {}
 
 func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2113,7 +2336,7 @@ func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFileSpace.ProtoReflect.Descriptor instead.
 func (*StoredFileSpace) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *StoredFileSpace) GetSpace() *FileSpace {
@@ -2155,14 +2378,15 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xd0\x06\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xfd\x06\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\bmaxBytes\x88\x01\x01\x12*\n" +
 	"\vquota_bytes\x18\x03 \x01(\x03B\x04\x88\xc3$\x01H\x01R\n" +
 	"quotaBytes\x88\x01\x01\x12\x1a\n" +
 	"\x05types\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12\x1a\n" +
-	"\x05steps\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\x05steps\x124\n" +
+	"\x05steps\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\x05steps\x12+\n" +
+	"\x0erequired_steps\x18\x13 \x03(\tB\x04\x88\xc3$\x01R\rrequiredSteps\x124\n" +
 	"\x06images\x18\x06 \x03(\v2\x1c.holdfast.files.v1.ImageSizeR\x06images\x12,\n" +
 	"\x0fserve_unscanned\x18\a \x01(\bH\x02R\x0eserveUnscanned\x88\x01\x01\x12\x1b\n" +
 	"\x06public\x18\b \x01(\bH\x03R\x06public\x88\x01\x01\x12\"\n" +
@@ -2300,12 +2524,13 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"#\n" +
 	"\rFileThumbnail\x12\x12\n" +
-	"\x04jpeg\x18\x01 \x01(\fR\x04jpeg\"e\n" +
+	"\x04jpeg\x18\x01 \x01(\fR\x04jpeg\"w\n" +
 	"\bFileStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x17\n" +
-	"\atask_id\x18\x04 \x01(\tR\x06taskId\"j\n" +
+	"\atask_id\x18\x04 \x01(\tR\x06taskId\x12\x10\n" +
+	"\x03run\x18\x05 \x01(\rR\x03run\"j\n" +
 	"\vDerivedFile\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04size\x18\x02 \x01(\x03R\x04size\x12!\n" +
@@ -2342,7 +2567,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
 	"expires_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\x12#\n" +
 	"\rmax_downloads\x18\x04 \x01(\rR\fmaxDownloads\x12\x1c\n" +
-	"\tdownloads\x18\x05 \x01(\rR\tdownloads\"\xb5\x02\n" +
+	"\tdownloads\x18\x05 \x01(\rR\tdownloads\"\xcd\x02\n" +
 	"\x0eFileStepReport\x12\x1d\n" +
 	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12\x18\n" +
 	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1a\n" +
@@ -2350,16 +2575,31 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x06reason\x18\x04 \x01(\tR\x06reason\x12K\n" +
 	"\bmetadata\x18\x05 \x03(\v2/.holdfast.files.v1.FileStepReport.MetadataEntryR\bmetadata\x12\x14\n" +
 	"\x05words\x18\x06 \x03(\tR\x05words\x12\x16\n" +
-	"\x06sha256\x18\a \x01(\tR\x06sha256\x1a;\n" +
+	"\x06sha256\x18\a \x01(\tR\x06sha256\x12\x16\n" +
+	"\x03run\x18\b \x01(\rB\x04\x88\xc3$\x01R\x03run\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xc4\x01\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"O\n" +
+	"\x14RerunFileStepRequest\x12\x1d\n" +
+	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\x12\x18\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\"\xbe\x01\n" +
+	"\x15RerunSpaceStepRequest\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x18\n" +
+	"\x04name\x18\x02 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12-\n" +
+	"\x0fonly_incomplete\x18\x03 \x01(\bB\x04\x88\xc3$\x01R\x0eonlyIncomplete\x12!\n" +
+	"\tpage_size\x18\x04 \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x05 \x01(\tR\tpageToken\"v\n" +
+	"\x16RerunSpaceStepResponse\x12\x1a\n" +
+	"\bexamined\x18\x01 \x01(\rR\bexamined\x12\x18\n" +
+	"\astarted\x18\x02 \x01(\rR\astarted\x12&\n" +
+	"\x0fnext_page_token\x18\x03 \x01(\tR\rnextPageToken\"\xc4\x01\n" +
 	"\x0fStoredFileSpace\x122\n" +
 	"\x05space\x18\x01 \x01(\v2\x1c.holdfast.files.v1.FileSpaceR\x05space\x12#\n" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xa3\x0e\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xd0\x10\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
 	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12y\n" +
@@ -2379,7 +2619,9 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\vCreateShare\x12).holdfast.files.v1.CreateFileShareRequest\x1a\x1c.holdfast.files.v1.FileShare\")\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/files/{file_id}/shares\x12\x86\x01\n" +
 	"\vDeleteShare\x12#.holdfast.files.v1.FileShareRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"1\x82\xd3\xe4\x93\x02+*)/api/v1/files/{file_id}/shares/{share_id}\x12}\n" +
 	"\n" +
-	"ReportStep\x12!.holdfast.files.v1.FileStepReport\x1a\x1b.holdfast.files.v1.FileInfo\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/files/{file_id}/steps/{name}B3Z1github.com/holdfastdb/holdfast/api/pb/files;filesb\x06proto3"
+	"ReportStep\x12!.holdfast.files.v1.FileStepReport\x1a\x1b.holdfast.files.v1.FileInfo\"/\x82\xd3\xe4\x93\x02):\x01*\"$/api/v1/files/{file_id}/steps/{name}\x12\x88\x01\n" +
+	"\tRerunStep\x12'.holdfast.files.v1.RerunFileStepRequest\x1a\x1b.holdfast.files.v1.FileInfo\"5\x82\xd3\xe4\x93\x02/:\x01*\"*/api/v1/files/{file_id}/steps/{name}/rerun\x12\x9f\x01\n" +
+	"\x0eRerunSpaceStep\x12(.holdfast.files.v1.RerunSpaceStepRequest\x1a).holdfast.files.v1.RerunSpaceStepResponse\"8\x98\xc3$\x01\x82\xd3\xe4\x93\x02.:\x01*\")/api/v1/spaces/{space}/steps/{name}/rerunB3Z1github.com/holdfastdb/holdfast/api/pb/files;filesb\x06proto3"
 
 var (
 	file_holdfast_files_v1_files_proto_rawDescOnce sync.Once
@@ -2393,7 +2635,7 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
@@ -2421,34 +2663,37 @@ var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileShareRequest)(nil),        // 23: holdfast.files.v1.FileShareRequest
 	(*FileShare)(nil),               // 24: holdfast.files.v1.FileShare
 	(*FileStepReport)(nil),          // 25: holdfast.files.v1.FileStepReport
-	(*StoredFileSpace)(nil),         // 26: holdfast.files.v1.StoredFileSpace
-	nil,                             // 27: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                             // 28: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                             // 29: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*webhooks.DeliveryStatus)(nil), // 30: holdfast.webhooks.v1.DeliveryStatus
-	(*timestamppb.Timestamp)(nil),   // 31: google.protobuf.Timestamp
+	(*RerunFileStepRequest)(nil),    // 26: holdfast.files.v1.RerunFileStepRequest
+	(*RerunSpaceStepRequest)(nil),   // 27: holdfast.files.v1.RerunSpaceStepRequest
+	(*RerunSpaceStepResponse)(nil),  // 28: holdfast.files.v1.RerunSpaceStepResponse
+	(*StoredFileSpace)(nil),         // 29: holdfast.files.v1.StoredFileSpace
+	nil,                             // 30: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 31: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 32: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 33: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 34: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	30, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	33, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
 	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
 	8,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
 	9,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	31, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	31, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
+	34, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	34, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
 	17, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
 	19, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
 	20, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	27, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	30, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
 	24, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	31, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	31, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	31, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	28, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	31, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	31, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	31, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	29, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	34, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	34, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	34, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	31, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	34, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	34, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	34, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	32, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
 	0,  // 20: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
 	0,  // 21: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
 	2,  // 22: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
@@ -2465,23 +2710,27 @@ var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	22, // 33: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
 	23, // 34: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
 	25, // 35: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	0,  // 36: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 37: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	6,  // 38: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	5,  // 39: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	7,  // 40: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	11, // 41: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	13, // 42: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
-	15, // 43: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	17, // 44: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	18, // 45: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	17, // 46: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	6,  // 47: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	24, // 48: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	6,  // 49: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	17, // 50: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	36, // [36:51] is the sub-list for method output_type
-	21, // [21:36] is the sub-list for method input_type
+	26, // 36: holdfast.files.v1.Files.RerunStep:input_type -> holdfast.files.v1.RerunFileStepRequest
+	27, // 37: holdfast.files.v1.Files.RerunSpaceStep:input_type -> holdfast.files.v1.RerunSpaceStepRequest
+	0,  // 38: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 39: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	6,  // 40: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 41: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 42: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	11, // 43: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	13, // 44: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
+	15, // 45: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	17, // 46: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	18, // 47: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	17, // 48: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 49: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	24, // 50: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 51: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	17, // 52: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	17, // 53: holdfast.files.v1.Files.RerunStep:output_type -> holdfast.files.v1.FileInfo
+	28, // 54: holdfast.files.v1.Files.RerunSpaceStep:output_type -> holdfast.files.v1.RerunSpaceStepResponse
+	38, // [38:55] is the sub-list for method output_type
+	21, // [21:38] is the sub-list for method input_type
 	21, // [21:21] is the sub-list for extension type_name
 	21, // [21:21] is the sub-list for extension extendee
 	0,  // [0:21] is the sub-list for field type_name
@@ -2501,7 +2750,7 @@ func file_holdfast_files_v1_files_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   30,
+			NumMessages:   33,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,21 +19,23 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Files_PutSpace_FullMethodName     = "/holdfast.files.v1.Files/PutSpace"
-	Files_GetSpace_FullMethodName     = "/holdfast.files.v1.Files/GetSpace"
-	Files_DeleteSpace_FullMethodName  = "/holdfast.files.v1.Files/DeleteSpace"
-	Files_ListSpaces_FullMethodName   = "/holdfast.files.v1.Files/ListSpaces"
-	Files_GetUsage_FullMethodName     = "/holdfast.files.v1.Files/GetUsage"
-	Files_CreateTicket_FullMethodName = "/holdfast.files.v1.Files/CreateTicket"
-	Files_SignURLs_FullMethodName     = "/holdfast.files.v1.Files/SignURLs"
-	Files_ListFiles_FullMethodName    = "/holdfast.files.v1.Files/ListFiles"
-	Files_GetFile_FullMethodName      = "/holdfast.files.v1.Files/GetFile"
-	Files_GetThumbnail_FullMethodName = "/holdfast.files.v1.Files/GetThumbnail"
-	Files_UpdateFile_FullMethodName   = "/holdfast.files.v1.Files/UpdateFile"
-	Files_DeleteFile_FullMethodName   = "/holdfast.files.v1.Files/DeleteFile"
-	Files_CreateShare_FullMethodName  = "/holdfast.files.v1.Files/CreateShare"
-	Files_DeleteShare_FullMethodName  = "/holdfast.files.v1.Files/DeleteShare"
-	Files_ReportStep_FullMethodName   = "/holdfast.files.v1.Files/ReportStep"
+	Files_PutSpace_FullMethodName       = "/holdfast.files.v1.Files/PutSpace"
+	Files_GetSpace_FullMethodName       = "/holdfast.files.v1.Files/GetSpace"
+	Files_DeleteSpace_FullMethodName    = "/holdfast.files.v1.Files/DeleteSpace"
+	Files_ListSpaces_FullMethodName     = "/holdfast.files.v1.Files/ListSpaces"
+	Files_GetUsage_FullMethodName       = "/holdfast.files.v1.Files/GetUsage"
+	Files_CreateTicket_FullMethodName   = "/holdfast.files.v1.Files/CreateTicket"
+	Files_SignURLs_FullMethodName       = "/holdfast.files.v1.Files/SignURLs"
+	Files_ListFiles_FullMethodName      = "/holdfast.files.v1.Files/ListFiles"
+	Files_GetFile_FullMethodName        = "/holdfast.files.v1.Files/GetFile"
+	Files_GetThumbnail_FullMethodName   = "/holdfast.files.v1.Files/GetThumbnail"
+	Files_UpdateFile_FullMethodName     = "/holdfast.files.v1.Files/UpdateFile"
+	Files_DeleteFile_FullMethodName     = "/holdfast.files.v1.Files/DeleteFile"
+	Files_CreateShare_FullMethodName    = "/holdfast.files.v1.Files/CreateShare"
+	Files_DeleteShare_FullMethodName    = "/holdfast.files.v1.Files/DeleteShare"
+	Files_ReportStep_FullMethodName     = "/holdfast.files.v1.Files/ReportStep"
+	Files_RerunStep_FullMethodName      = "/holdfast.files.v1.Files/RerunStep"
+	Files_RerunSpaceStep_FullMethodName = "/holdfast.files.v1.Files/RerunSpaceStep"
 )
 
 // FilesClient is the client API for Files service.
@@ -72,8 +74,15 @@ type FilesClient interface {
 	CreateShare(ctx context.Context, in *CreateFileShareRequest, opts ...grpc.CallOption) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(ctx context.Context, in *FileShareRequest, opts ...grpc.CallOption) (*FileDeletion, error)
-	// ReportStep stores the result of a step. Only the first result counts; later calls return the file unchanged.
+	// ReportStep stores the result of a step. Only the first result of a run counts; later calls return the file unchanged. A report
+	// for another run than the current one fails with CONFLICT.
 	ReportStep(ctx context.Context, in *FileStepReport, opts ...grpc.CallOption) (*FileInfo, error)
+	// RerunStep runs a step of a file again, or for the first time if it was added to the space later. The step's previous verdict
+	// applies until the new run has one. It fails with CONFLICT if the upload is incomplete, or if another step has rejected the file.
+	RerunStep(ctx context.Context, in *RerunFileStepRequest, opts ...grpc.CallOption) (*FileInfo, error)
+	// RerunSpaceStep does the same as RerunStep for one page of a space's files, newest first. It skips the files for which the step
+	// cannot run. Repeat the call with next_page_token until that is empty.
+	RerunSpaceStep(ctx context.Context, in *RerunSpaceStepRequest, opts ...grpc.CallOption) (*RerunSpaceStepResponse, error)
 }
 
 type filesClient struct {
@@ -234,6 +243,26 @@ func (c *filesClient) ReportStep(ctx context.Context, in *FileStepReport, opts .
 	return out, nil
 }
 
+func (c *filesClient) RerunStep(ctx context.Context, in *RerunFileStepRequest, opts ...grpc.CallOption) (*FileInfo, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FileInfo)
+	err := c.cc.Invoke(ctx, Files_RerunStep_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *filesClient) RerunSpaceStep(ctx context.Context, in *RerunSpaceStepRequest, opts ...grpc.CallOption) (*RerunSpaceStepResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RerunSpaceStepResponse)
+	err := c.cc.Invoke(ctx, Files_RerunSpaceStep_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // FilesServer is the server API for Files service.
 // All implementations must embed UnimplementedFilesServer
 // for forward compatibility.
@@ -270,8 +299,15 @@ type FilesServer interface {
 	CreateShare(context.Context, *CreateFileShareRequest) (*FileShare, error)
 	// DeleteShare revokes a share. No download begins after it has returned.
 	DeleteShare(context.Context, *FileShareRequest) (*FileDeletion, error)
-	// ReportStep stores the result of a step. Only the first result counts; later calls return the file unchanged.
+	// ReportStep stores the result of a step. Only the first result of a run counts; later calls return the file unchanged. A report
+	// for another run than the current one fails with CONFLICT.
 	ReportStep(context.Context, *FileStepReport) (*FileInfo, error)
+	// RerunStep runs a step of a file again, or for the first time if it was added to the space later. The step's previous verdict
+	// applies until the new run has one. It fails with CONFLICT if the upload is incomplete, or if another step has rejected the file.
+	RerunStep(context.Context, *RerunFileStepRequest) (*FileInfo, error)
+	// RerunSpaceStep does the same as RerunStep for one page of a space's files, newest first. It skips the files for which the step
+	// cannot run. Repeat the call with next_page_token until that is empty.
+	RerunSpaceStep(context.Context, *RerunSpaceStepRequest) (*RerunSpaceStepResponse, error)
 	mustEmbedUnimplementedFilesServer()
 }
 
@@ -326,6 +362,12 @@ func (UnimplementedFilesServer) DeleteShare(context.Context, *FileShareRequest) 
 }
 func (UnimplementedFilesServer) ReportStep(context.Context, *FileStepReport) (*FileInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method ReportStep not implemented")
+}
+func (UnimplementedFilesServer) RerunStep(context.Context, *RerunFileStepRequest) (*FileInfo, error) {
+	return nil, status.Error(codes.Unimplemented, "method RerunStep not implemented")
+}
+func (UnimplementedFilesServer) RerunSpaceStep(context.Context, *RerunSpaceStepRequest) (*RerunSpaceStepResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RerunSpaceStep not implemented")
 }
 func (UnimplementedFilesServer) mustEmbedUnimplementedFilesServer() {}
 func (UnimplementedFilesServer) testEmbeddedByValue()               {}
@@ -618,6 +660,42 @@ func _Files_ReportStep_Handler(srv interface{}, ctx context.Context, dec func(in
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Files_RerunStep_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RerunFileStepRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FilesServer).RerunStep(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Files_RerunStep_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FilesServer).RerunStep(ctx, req.(*RerunFileStepRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Files_RerunSpaceStep_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(RerunSpaceStepRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FilesServer).RerunSpaceStep(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Files_RerunSpaceStep_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FilesServer).RerunSpaceStep(ctx, req.(*RerunSpaceStepRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Files_ServiceDesc is the grpc.ServiceDesc for Files service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -684,6 +762,14 @@ var Files_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ReportStep",
 			Handler:    _Files_ReportStep_Handler,
+		},
+		{
+			MethodName: "RerunStep",
+			Handler:    _Files_RerunStep_Handler,
+		},
+		{
+			MethodName: "RerunSpaceStep",
+			Handler:    _Files_RerunSpaceStep_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

@@ -11,6 +11,7 @@ const Queue = "files"
 type Task struct {
 	FileID string `json:"file_id"`
 	Space  string `json:"space"`
+	Run    uint32 `json:"run,omitempty"`
 }
 
 // The states of a file.
@@ -32,11 +33,12 @@ const (
 
 // The states of a step.
 const (
-	Waiting = "waiting"
-	Running = "running"
-	Done    = "done"
-	Skipped = "skipped"
-	Failed  = "failed"
+	Waiting  = "waiting"
+	Running  = "running"
+	Done     = "done"
+	Skipped  = "skipped"
+	Failed   = "failed"
+	Rejected = "rejected"
 )
 
 // The verdicts of a scan.
@@ -49,6 +51,7 @@ const (
 // The events of a space's webhook.
 const (
 	EventReady   = "file.ready"
+	EventRefused = "file.refused"
 	EventDeleted = "file.deleted"
 )
 

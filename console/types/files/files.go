@@ -36,7 +36,11 @@ func Section() page.Section {
 			{Path: "file", Title: "File", Template: "file", Live: page.EverySecond, Load: showFile},
 			{Path: "file-preview", Load: preview},
 		},
-		Actions: []page.Action{{Path: "file-delete", Plan: planDelete, Do: deleteFile}},
+		Actions: []page.Action{
+			{Path: "file-delete", Plan: planDelete, Do: deleteFile},
+			{Path: "file-rerun", Plan: planRerun, Do: rerunStep},
+			{Path: "file-space-rerun", Plan: planSpaceRerun, Do: rerunSpaceStep},
+		},
 	}
 }
 
@@ -45,7 +49,7 @@ func api(r *page.Request) pb.FilesClient { return pb.NewFilesClient(r.Conn) }
 // badgeClass returns the CSS class of the badge for a file's state, the state of a processing step, or a virus scan verdict.
 func badgeClass(state string) string {
 	switch state {
-	case pb.Refused, pb.Failed, pb.Infected:
+	case pb.Refused, pb.Failed, pb.Rejected, pb.Infected:
 		return "bad"
 	case pb.Unscanned:
 		return "warn"
@@ -55,10 +59,10 @@ func badgeClass(state string) string {
 	return ""
 }
 
-// hasPreview reports whether a file has a JPEG thumbnail, and either passed its virus scan or does not need one.
+// hasPreview reports whether a file has a JPEG thumbnail, is not rejected, and either passed its virus scan or does not need one.
 func hasPreview(f *pb.FileInfo) bool {
 	isThumbnail := func(d *pb.DerivedFile) bool { return d.Name == pb.Thumbnail && d.ContentType == "image/jpeg" }
-	return (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
+	return f.State != pb.Refused && (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
 }
 
 func listSpaces(r *page.Request) (any, error) {

@@ -34,11 +34,11 @@ func exists(f *state.File, now fsm.Time) bool {
 // StateOf returns the state that the API reports for a file.
 func StateOf(f *state.File) string {
 	switch {
-	case f.Phase == state.Phase_REFUSED, f.Phase == state.Phase_DELETED, f.Scan == pb.Infected:
+	case f.Phase == state.Phase_REFUSED, f.Phase == state.Phase_DELETED, slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return HasRejected(f, s) }):
 		return pb.Refused
 	case f.Phase == state.Phase_UPLOADING, f.Kind == state.Kind_PARTIAL:
 		return pb.Uploading
-	case !IsVerified(f), slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return isUnfinished(s) && s.Name != pb.Digest }):
+	case !IsVerified(f), slices.ContainsFunc(f.Steps, func(s *state.Step) bool { return delaysReady(f, s) }):
 		return pb.Processing
 	}
 	return pb.Ready
@@ -103,11 +103,11 @@ func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 func mutate(tx *fsm.Tx, f *state.File, edit func()) error {
 	oldKeys := indexKeys(f)
 	oldTally := tallyOf(f)
-	wasReady := StateOf(f) == pb.Ready
+	oldState := StateOf(f)
 	edit()
 
-	if f.Announce && !wasReady && StateOf(f) == pb.Ready {
-		queueWebhook(tx, f, pb.EventReady)
+	if StateOf(f) != oldState {
+		announceState(tx, f)
 	}
 
 	reindex(tx, oldKeys, indexKeys(f))
@@ -269,8 +269,15 @@ func remove(tx *fsm.Tx, f *state.File) error {
 		f.Head = nil
 		f.HashState = nil
 
-		if wasServed {
+		if tx.Level() >= ReviewLevel {
+			f.Reason = "" // a custom step may have described the content
+		}
+
+		switch {
+		case wasServed:
 			queueWebhook(tx, f, pb.EventDeleted)
+		case f.Notice == pb.EventRefused: // its retry timer was cleared above
+			wakeLeader(tx, f)
 		}
 	})
 }

@@ -29,6 +29,7 @@ const (
 	OpUseShare   = 8  // ShareRef → Empty
 	OpChecked    = 9  // Checked → Empty
 	OpDropReader = 10 // Ref, whose User field holds the reader → Empty
+	OpRerun      = 14 // Rerun → File
 
 	OpFile   = 64 // Ref → File
 	OpRow    = 65 // Ref → Appended, with a file of any kind and phase
@@ -45,6 +46,9 @@ const Level = 9
 
 // ReadersLevel is the feature level that added OpDropReader.
 const ReadersLevel = 15
+
+// ReviewLevel is the feature level that added required steps, rejection by any step, the event file.refused and OpRerun.
+const ReviewLevel = fsm.FileReviewLevel
 
 // Day is the length of a day in milliseconds.
 const Day = 24 * 3600 * 1000
@@ -102,6 +106,7 @@ func Type() fsm.Type {
 			message.Command(OpUseShare, "use_share", useShare).Essential(),
 			message.Command(OpChecked, "checked", recordLeaderWork).Essential(),
 			message.Command(OpDropReader, "drop_reader", dropReader).Essential().Since(ReadersLevel),
+			message.Command(OpRerun, "rerun", rerun).Since(ReviewLevel),
 
 			message.Query(OpFile, "file", readFile),
 			message.Query(OpRow, "row", readRow),

@@ -28,11 +28,11 @@ func StepOf(f *state.File, name string) *state.Step {
 	return f.Steps[i]
 }
 
-// DueSteps returns the unfinished steps that may run now, each of which needs a queue task. Steps wait until the virus scan has
-// finished, except for the digest step, which only hashes the content and does not parse it.
+// DueSteps returns the unfinished steps that may run now, each of which needs a queue task. Steps wait for the first result of the
+// virus scan, except for the digest step, which only hashes the content and does not parse it.
 func DueSteps(f *state.File) (due []*state.Step) {
 	scan := StepOf(f, pb.Scan)
-	isScanning := scan != nil && isUnfinished(scan)
+	isScanning := scan != nil && isUnfinished(scan) && f.Scan == ""
 	for _, s := range f.Steps {
 		mayRun := !isScanning || s == scan || s.Name == pb.Digest
 		if isUnfinished(s) && mayRun {
@@ -54,12 +54,29 @@ func wakeLeader(tx *fsm.Tx, f *state.File) {
 
 // queueWebhook sets the file's pending webhook event, replacing any earlier one. The leader drops the event if the space has no webhook.
 func queueWebhook(tx *fsm.Tx, f *state.File, event string) {
-	f.Notice, f.NoticeSince = event, int64(tx.Now())
+	f.Notice = event
+	f.NoticeSince = int64(tx.Now())
+	if tx.Level() >= ReviewLevel {
+		f.NoticeCount++
+	}
 	wakeLeader(tx, f)
 }
 
-// report stores the result of a step. The first result wins, with one exception: a worker's result replaces the failure that the leader
-// recorded for an abandoned task, so that an operator can retry the task.
+// announceState queues the webhook event, if any, for the state that a file has just entered.
+func announceState(tx *fsm.Tx, f *state.File) {
+	isUpload := f.Kind == state.Kind_WHOLE && f.Phase != state.Phase_DELETED
+	switch current := StateOf(f); {
+	case current == pb.Ready && f.Announce:
+		queueWebhook(tx, f, pb.EventReady)
+	case current == pb.Refused && isUpload && tx.Level() >= ReviewLevel:
+		// If the rejection is lifted, file.ready must follow, even if the webhook was added after the upload.
+		f.Announce = true
+		queueWebhook(tx, f, pb.EventRefused)
+	}
+}
+
+// report stores the result of a step. The first result of a run wins, with one exception: a worker's result replaces the failure that
+// the leader recorded for an abandoned task, so that an operator can retry the task.
 func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 	f, err := findWritable(tx, req.Ref)
 	if err != nil {
@@ -70,8 +87,10 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 	switch {
 	case step == nil:
 		return nil, fsm.Errorf(fsm.NotFound, "the file has no step %+q", req.Step.Name)
+	case req.Step.Run != step.Run:
+		return nil, fsm.Errorf(fsm.Conflict, "the report is for run %d, but the step is in run %d: send the run from the task's payload", req.Step.Run, step.Run)
 	case inject.On(inject.ReplaceResult):
-	case !isUnfinished(step) && (!step.Abandoned || req.Step.Abandoned || StateOf(f) == pb.Refused):
+	case !isUnfinished(step) && (!step.Abandoned || req.Step.Abandoned || isRejectedByOther(f, step)):
 		return f, nil
 	case isUnfinished(step) && !slices.Contains(DueSteps(f), step):
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
@@ -89,34 +108,47 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 	}
 
 	return f, mutate(tx, f, func() {
-		step.State = req.Step.State
-		step.Reason = req.Step.Reason
-		step.Metadata = req.Step.Metadata
-		step.Abandoned = req.Step.Abandoned
+		hadRejected := HasRejected(f, step)
+		storeResult(f, step, req)
 		f.Words = words
-
-		switch step.Name {
-		case pb.Digest:
-			f.Sha256 = req.Sha256
-		case pb.Scan:
-			f.Scan = req.Scan
-			wakeLeader(tx, f)
+		if step.Name == pb.Scan {
+			wakeLeader(tx, f) // the other steps are due now
 		}
 
-		if req.Scan == pb.Infected {
-			f.Reason = "the scan has found " + step.Reason
-		}
-		if StateOf(f) == pb.Refused {
+		switch {
+		case StateOf(f) == pb.Refused:
 			skipOpenSteps(f)
+		case hadRejected:
+			liftRejection(tx, f)
 		}
 	})
 }
 
-func skipOpenSteps(f *state.File) {
-	for _, s := range f.Steps {
-		if isUnfinished(s) {
-			s.State = pb.Skipped
-			s.Reason = "the file was refused"
+// storeResult copies a report to its step, and to the fields of the file that depend on it.
+func storeResult(f *state.File, step *state.Step, req *state.Report) {
+	step.State = req.Step.State
+	step.Reason = req.Step.Reason
+	step.Abandoned = req.Step.Abandoned
+
+	// A rerun that fails leaves the earlier findings in place.
+	if step.Run == 0 || step.State != pb.Failed {
+		step.Metadata = req.Step.Metadata
+	}
+
+	switch {
+	case step.Name == pb.Digest:
+		f.Sha256 = req.Sha256
+	case step.Name == pb.Scan && (req.Scan != pb.Unscanned || step.PreviousVerdict == state.Verdict_UNDECIDED):
+		f.Scan = req.Scan
+	}
+
+	switch {
+	case req.Scan == pb.Infected:
+		f.Reason = "the scan has found " + step.Reason
+	case step.State == pb.Rejected:
+		f.Reason = "the step " + step.Name + " has rejected it"
+		if step.Reason != "" {
+			f.Reason += ": " + step.Reason
 		}
 	}
 }
@@ -134,7 +166,7 @@ func recordLeaderWork(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 	}
 
 	for _, started := range req.Started {
-		if s := StepOf(f, started.Name); s != nil && isUnfinished(s) {
+		if s := StepOf(f, started.Name); s != nil && isUnfinished(s) && s.Run == started.Run {
 			s.State = pb.Running
 			s.Task = started.Task
 		}

@@ -7,7 +7,6 @@ import (
 	"io"
 	"net"
 	"net/http"
-	"slices"
 	"strings"
 	"time"
 
@@ -30,40 +29,6 @@ const (
 	maxThumbnailBytes = 1 << 20
 )
 
-// errVerificationPending is returned for a file whose scan or digest verification is pending. The client should retry.
-var errVerificationPending = &store.RejectedError{Status: http.StatusForbidden, Reason: "the file waits for its scan or for the check of its digest: try again in a moment"}
-
-// checkServable returns an error if the file's content must not be served.
-func checkServable(f *state.File, settings *pb.FileSpace) error {
-	forbidden := func(reason string) error { return &store.RejectedError{Status: http.StatusForbidden, Reason: reason} }
-	scan := scanOf(f)
-	isUnscanned := scan == pb.Unscanned || (scan == "" && slices.Contains(settings.Steps, pb.Scan))
-	switch {
-	case machine.StateOf(f) == pb.Uploading:
-		return &store.RejectedError{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
-	case machine.StateOf(f) == pb.Refused:
-		return forbidden("the file was rejected: " + f.Reason)
-	case scan == pb.Waiting, !machine.IsVerified(f):
-		return errVerificationPending
-	case isUnscanned && !settings.GetServeUnscanned():
-		return forbidden("the file was not scanned, and its space lacks serve_unscanned")
-	}
-
-	return nil
-}
-
-// mayInspect reports whether the client may download a file that checkServable rejects. Admins may, so that workers can scan the
-// file. An admin must opt in with ?unscanned=true if the file is infected, or if the request has no credential, because every client is
-// an admin when authentication is off.
-func mayInspect(r *http.Request, f *state.File) bool {
-	p := access.From(r.Context())
-	optedIn := r.URL.Query().Get("unscanned") == "true"
-	if !machine.IsComplete(f) || !p.May(serve.Admin, Area, f.Space) {
-		return false
-	}
-	return optedIn || (p.HasCredential() && f.Scan != pb.Infected)
-}
-
 // content serves a file or one of its derived files. It ignores unknown query parameters, which web pages and CDNs often add.
 func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	ctx := r.Context()
@@ -82,7 +47,7 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 	case err != nil && !mayInspect(r, f):
 		return withRetryAfter(w, err)
 	case err == nil && settings.GetPublic():
-		caching = cacheControl(machine.ExpiryOf(f), serve.Now(s.node))
+		caching = cacheControl(machine.ExpiryOf(f), serve.Now(s.node), isSettled(f, settings))
 	}
 
 	if name := r.PathValue("name"); name != "" {
@@ -95,7 +60,11 @@ func (s *service) content(w http.ResponseWriter, r *http.Request) error {
 }
 
 // cacheControl returns the Cache-Control value for a public file that expires at expiresAt, in Unix milliseconds. 0 means never.
-func cacheControl(expiresAt int64, now time.Time) string {
+// A file that is not settled may still be rejected, so it is cached only briefly.
+func cacheControl(expiresAt int64, now time.Time, settled bool) string {
+	if !settled {
+		return fmt.Sprintf("public, max-age=%d", cacheSeconds(unsettledCacheAge, expiresAt, now))
+	}
 	return fmt.Sprintf("public, max-age=%d, immutable", cacheSeconds(maxCacheAge, expiresAt, now))
 }
 
@@ -292,6 +261,9 @@ func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileT
 	}
 	f, err := store.Do[state.File](ctx, s.node, machine.OpFile, ref)
 	if err != nil {
+		return nil, err
+	}
+	if err := s.spaces.Await(ctx, f.Space); err != nil {
 		return nil, err
 	}
 	if err := checkServable(f, s.spaces.Of(f.Space)); err != nil {

@@ -125,6 +125,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("CreateTicket", 0, serve.Write, serve.Traffic, s.createTicket), (*pb.FileTicketRequest).GetSpace),
 		serve.On(serve.Handled("SignURLs", 0, serve.Read, serve.DataRead, s.signURLs), (*pb.SignFileURLsRequest).GetSpace),
 		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
+		serve.On(serve.Handled("RerunSpaceStep", 0, serve.Admin, serve.DataChange, s.rerunSpaceStep), (*pb.RerunSpaceStepRequest).GetSpace).Since(machine.ReviewLevel),
 
 		// These requests contain a file id but no space, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
 		// which hides whether the file exists.
@@ -135,6 +136,7 @@ func (s *service) ops() []serve.Op {
 		serve.Planned("CreateShare", 0, serve.Write, serve.DataChange, s.planShare).Filtered().WithoutStoredResponse(),
 		serve.Planned("DeleteShare", 0, serve.Write, serve.DataChange, planDeleteShare).Filtered().ReplaysCommands(),
 		serve.Planned("ReportStep", 0, serve.Admin, serve.Traffic, s.planReport).Filtered().ReplaysCommands(),
+		serve.Handled("RerunStep", 0, serve.Admin, serve.DataChange, s.rerunStep).Filtered().Since(machine.ReviewLevel),
 
 		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), spaceInPath).HonorsKey(),
 		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), spaceInPath).HonorsKey(),

@@ -13,6 +13,7 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/tenant"
@@ -168,7 +169,7 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 
 	var c check.Fields
 	c.Add(space.CheckLabel("name", req.Name))
-	step := &state.Step{Name: req.Name, State: req.State, Reason: c.Text("reason", req.Reason), Metadata: store.ParseMetadata(&c, req.Metadata)}
+	step := &state.Step{Name: req.Name, State: req.State, Run: req.Run, Reason: c.Text("reason", req.Reason), Metadata: store.ParseMetadata(&c, req.Metadata)}
 
 	report := &state.Report{Ref: ref, Step: step, Sha256: store.ParseDigest(&c, req.Sha256)}
 	for _, word := range checkNames(&c, "words", req.Words, pb.MaxWords, checkLabel) {
@@ -176,10 +177,16 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 	}
 
 	// A scan reports its verdict in place of a state. The verdict is stored separately, and the step's own state becomes done.
-	states := []string{pb.Done, pb.Skipped, pb.Failed}
-	if req.Name == pb.Scan {
-		states, step.State, report.Scan = []string{pb.Clean, pb.Infected, pb.Unscanned}, pb.Done, req.State
+	states := []string{pb.Done, pb.Skipped, pb.Failed, pb.Rejected}
+	switch req.Name {
+	case pb.Scan:
+		states = []string{pb.Clean, pb.Infected, pb.Unscanned}
+		step.State = pb.Done
+		report.Scan = req.State
+	case pb.Digest:
+		states = []string{pb.Done, pb.Skipped, pb.Failed}
 	}
+
 	if !slices.Contains(states, req.State) {
 		c.Failf("state %.64q: for this step, use %s", req.State, serve.JoinWords(states, "or"))
 	}
@@ -190,6 +197,10 @@ func (s *service) planReport(req *pb.FileStepReport, who serve.RequestIdentity) 
 		return serve.Step{}, c.Err
 	}
 
+	// An older node would go on serving a rejected file, and would not store the run.
+	if (req.State == pb.Rejected || req.Run > 0) && !serve.AllHaveLevel(s.node, machine.ReviewLevel) {
+		return serve.Step{}, fsm.ErrTooNew
+	}
 	return s.fileStep(machine.OpReport, report, ref), nil
 }
 

@@ -53,7 +53,7 @@ func (s *service) show(f *state.File, user string) *pb.FileInfo {
 
 	entries := f.Metadata
 	for _, step := range f.Steps {
-		info.Steps = append(info.Steps, &pb.FileStep{Name: step.Name, State: step.State, Reason: step.Reason, TaskId: step.Task})
+		info.Steps = append(info.Steps, &pb.FileStep{Name: step.Name, State: step.State, Reason: step.Reason, TaskId: step.Task, Run: step.Run})
 		entries = slices.Concat(entries, step.Metadata)
 	}
 

@@ -113,6 +113,10 @@ func (s *service) signed(w http.ResponseWriter, r *http.Request) error {
 
 	now := serve.Now(s.node)
 	maxAge := cacheSeconds(download.Expires.Sub(now), machine.ExpiryOf(f), now)
+	if !isSettled(f, s.spaces.Of(f.Space)) {
+		maxAge = min(maxAge, int64(unsettledCacheAge/time.Second))
+	}
+
 	if download.Derived != "" {
 		if f, err = s.findDerived(ctx, f, download.Derived); err != nil {
 			return err

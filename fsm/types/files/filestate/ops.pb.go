@@ -544,6 +544,60 @@ func (x *Report) GetWords() []string {
 	return nil
 }
 
+// Rerun starts a new run of a step, and adds the step if the file lacks it.
+type Rerun struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Ref   *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
+	// The step as a new file would get it: waiting, or skipped if it does not apply to the file's type.
+	Step          *Step `protobuf:"bytes,2,opt,name=step,proto3" json:"step,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Rerun) Reset() {
+	*x = Rerun{}
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Rerun) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Rerun) ProtoMessage() {}
+
+func (x *Rerun) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Rerun.ProtoReflect.Descriptor instead.
+func (*Rerun) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *Rerun) GetRef() *Ref {
+	if x != nil {
+		return x.Ref
+	}
+	return nil
+}
+
+func (x *Rerun) GetStep() *Step {
+	if x != nil {
+		return x.Step
+	}
+	return nil
+}
+
 type AddShare struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Ref           *Ref                   `protobuf:"bytes,1,opt,name=ref,proto3" json:"ref,omitempty"`
@@ -556,7 +610,7 @@ type AddShare struct {
 
 func (x *AddShare) Reset() {
 	*x = AddShare{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +622,7 @@ func (x *AddShare) String() string {
 func (*AddShare) ProtoMessage() {}
 
 func (x *AddShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +635,7 @@ func (x *AddShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddShare.ProtoReflect.Descriptor instead.
 func (*AddShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *AddShare) GetRef() *Ref {
@@ -626,7 +680,7 @@ type ShareRef struct {
 
 func (x *ShareRef) Reset() {
 	*x = ShareRef{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -638,7 +692,7 @@ func (x *ShareRef) String() string {
 func (*ShareRef) ProtoMessage() {}
 
 func (x *ShareRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -651,7 +705,7 @@ func (x *ShareRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRef.ProtoReflect.Descriptor instead.
 func (*ShareRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *ShareRef) GetRef() *Ref {
@@ -697,7 +751,7 @@ type Checked struct {
 
 func (x *Checked) Reset() {
 	*x = Checked{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -709,7 +763,7 @@ func (x *Checked) String() string {
 func (*Checked) ProtoMessage() {}
 
 func (x *Checked) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -722,7 +776,7 @@ func (x *Checked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Checked.ProtoReflect.Descriptor instead.
 func (*Checked) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Checked) GetFile() []byte {
@@ -763,7 +817,7 @@ type PageRef struct {
 
 func (x *PageRef) Reset() {
 	*x = PageRef{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -775,7 +829,7 @@ func (x *PageRef) String() string {
 func (*PageRef) ProtoMessage() {}
 
 func (x *PageRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -788,7 +842,7 @@ func (x *PageRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRef.ProtoReflect.Descriptor instead.
 func (*PageRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PageRef) GetFile() []byte {
@@ -826,7 +880,7 @@ type Search struct {
 
 func (x *Search) Reset() {
 	*x = Search{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -838,7 +892,7 @@ func (x *Search) String() string {
 func (*Search) ProtoMessage() {}
 
 func (x *Search) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -851,7 +905,7 @@ func (x *Search) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Search.ProtoReflect.Descriptor instead.
 func (*Search) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *Search) GetSpace() string {
@@ -928,7 +982,7 @@ type Found struct {
 
 func (x *Found) Reset() {
 	*x = Found{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +994,7 @@ func (x *Found) String() string {
 func (*Found) ProtoMessage() {}
 
 func (x *Found) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1007,7 @@ func (x *Found) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Found.ProtoReflect.Descriptor instead.
 func (*Found) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Found) GetFiles() []*File {
@@ -981,7 +1035,7 @@ type ReadUsage struct {
 
 func (x *ReadUsage) Reset() {
 	*x = ReadUsage{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -993,7 +1047,7 @@ func (x *ReadUsage) String() string {
 func (*ReadUsage) ProtoMessage() {}
 
 func (x *ReadUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1006,7 +1060,7 @@ func (x *ReadUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadUsage.ProtoReflect.Descriptor instead.
 func (*ReadUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ReadUsage) GetSpace() string {
@@ -1035,7 +1089,7 @@ type Totals struct {
 
 func (x *Totals) Reset() {
 	*x = Totals{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1047,7 +1101,7 @@ func (x *Totals) String() string {
 func (*Totals) ProtoMessage() {}
 
 func (x *Totals) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1060,7 +1114,7 @@ func (x *Totals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Totals.ProtoReflect.Descriptor instead.
 func (*Totals) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Totals) GetUsage() *Usage {
@@ -1094,7 +1148,7 @@ type Ids struct {
 
 func (x *Ids) Reset() {
 	*x = Ids{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1106,7 +1160,7 @@ func (x *Ids) String() string {
 func (*Ids) ProtoMessage() {}
 
 func (x *Ids) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1119,7 +1173,7 @@ func (x *Ids) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ids.ProtoReflect.Descriptor instead.
 func (*Ids) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Ids) GetIds() [][]byte {
@@ -1173,7 +1227,10 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x04step\x18\x02 \x01(\v2\x1b.holdfast.filestate.v1.StepR\x04step\x12\x12\n" +
 	"\x04scan\x18\x03 \x01(\tR\x04scan\x12\x16\n" +
 	"\x06sha256\x18\x04 \x01(\fR\x06sha256\x12\x14\n" +
-	"\x05words\x18\x05 \x03(\tR\x05words\"\x8f\x01\n" +
+	"\x05words\x18\x05 \x03(\tR\x05words\"f\n" +
+	"\x05Rerun\x12,\n" +
+	"\x03ref\x18\x01 \x01(\v2\x1a.holdfast.filestate.v1.RefR\x03ref\x12/\n" +
+	"\x04step\x18\x02 \x01(\v2\x1b.holdfast.filestate.v1.StepR\x04step\"\x8f\x01\n" +
 	"\bAddShare\x12,\n" +
 	"\x03ref\x18\x01 \x01(\v2\x1a.holdfast.filestate.v1.RefR\x03ref\x12\x14\n" +
 	"\x05share\x18\x02 \x01(\fR\x05share\x12\x1a\n" +
@@ -1227,7 +1284,7 @@ func file_holdfast_filestate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_filestate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
+var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
 var file_holdfast_filestate_v1_ops_proto_goTypes = []any{
 	(*Ref)(nil),       // 0: holdfast.filestate.v1.Ref
 	(*Create)(nil),    // 1: holdfast.filestate.v1.Create
@@ -1236,43 +1293,46 @@ var file_holdfast_filestate_v1_ops_proto_goTypes = []any{
 	(*Appended)(nil),  // 4: holdfast.filestate.v1.Appended
 	(*Update)(nil),    // 5: holdfast.filestate.v1.Update
 	(*Report)(nil),    // 6: holdfast.filestate.v1.Report
-	(*AddShare)(nil),  // 7: holdfast.filestate.v1.AddShare
-	(*ShareRef)(nil),  // 8: holdfast.filestate.v1.ShareRef
-	(*Checked)(nil),   // 9: holdfast.filestate.v1.Checked
-	(*PageRef)(nil),   // 10: holdfast.filestate.v1.PageRef
-	(*Search)(nil),    // 11: holdfast.filestate.v1.Search
-	(*Found)(nil),     // 12: holdfast.filestate.v1.Found
-	(*ReadUsage)(nil), // 13: holdfast.filestate.v1.ReadUsage
-	(*Totals)(nil),    // 14: holdfast.filestate.v1.Totals
-	(*Ids)(nil),       // 15: holdfast.filestate.v1.Ids
-	(*File)(nil),      // 16: holdfast.filestate.v1.File
-	(*Part)(nil),      // 17: holdfast.filestate.v1.Part
-	(*Step)(nil),      // 18: holdfast.filestate.v1.Step
-	(*Usage)(nil),     // 19: holdfast.filestate.v1.Usage
-	(*Day)(nil),       // 20: holdfast.filestate.v1.Day
+	(*Rerun)(nil),     // 7: holdfast.filestate.v1.Rerun
+	(*AddShare)(nil),  // 8: holdfast.filestate.v1.AddShare
+	(*ShareRef)(nil),  // 9: holdfast.filestate.v1.ShareRef
+	(*Checked)(nil),   // 10: holdfast.filestate.v1.Checked
+	(*PageRef)(nil),   // 11: holdfast.filestate.v1.PageRef
+	(*Search)(nil),    // 12: holdfast.filestate.v1.Search
+	(*Found)(nil),     // 13: holdfast.filestate.v1.Found
+	(*ReadUsage)(nil), // 14: holdfast.filestate.v1.ReadUsage
+	(*Totals)(nil),    // 15: holdfast.filestate.v1.Totals
+	(*Ids)(nil),       // 16: holdfast.filestate.v1.Ids
+	(*File)(nil),      // 17: holdfast.filestate.v1.File
+	(*Part)(nil),      // 18: holdfast.filestate.v1.Part
+	(*Step)(nil),      // 19: holdfast.filestate.v1.Step
+	(*Usage)(nil),     // 20: holdfast.filestate.v1.Usage
+	(*Day)(nil),       // 21: holdfast.filestate.v1.Day
 }
 var file_holdfast_filestate_v1_ops_proto_depIdxs = []int32{
-	16, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
+	17, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
 	3,  // 1: holdfast.filestate.v1.Create.ending:type_name -> holdfast.filestate.v1.Ending
-	17, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
+	18, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
 	3,  // 3: holdfast.filestate.v1.Append.ending:type_name -> holdfast.filestate.v1.Ending
-	18, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
-	16, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
+	19, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
+	17, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
 	0,  // 6: holdfast.filestate.v1.Update.ref:type_name -> holdfast.filestate.v1.Ref
-	16, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
+	17, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
 	0,  // 8: holdfast.filestate.v1.Report.ref:type_name -> holdfast.filestate.v1.Ref
-	18, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
-	0,  // 10: holdfast.filestate.v1.AddShare.ref:type_name -> holdfast.filestate.v1.Ref
-	0,  // 11: holdfast.filestate.v1.ShareRef.ref:type_name -> holdfast.filestate.v1.Ref
-	18, // 12: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
-	16, // 13: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
-	19, // 14: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
-	20, // 15: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
-	16, // [16:16] is the sub-list for method output_type
-	16, // [16:16] is the sub-list for method input_type
-	16, // [16:16] is the sub-list for extension type_name
-	16, // [16:16] is the sub-list for extension extendee
-	0,  // [0:16] is the sub-list for field type_name
+	19, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
+	0,  // 10: holdfast.filestate.v1.Rerun.ref:type_name -> holdfast.filestate.v1.Ref
+	19, // 11: holdfast.filestate.v1.Rerun.step:type_name -> holdfast.filestate.v1.Step
+	0,  // 12: holdfast.filestate.v1.AddShare.ref:type_name -> holdfast.filestate.v1.Ref
+	0,  // 13: holdfast.filestate.v1.ShareRef.ref:type_name -> holdfast.filestate.v1.Ref
+	19, // 14: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
+	17, // 15: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
+	20, // 16: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
+	21, // 17: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
+	18, // [18:18] is the sub-list for method output_type
+	18, // [18:18] is the sub-list for method input_type
+	18, // [18:18] is the sub-list for extension type_name
+	18, // [18:18] is the sub-list for extension extendee
+	0,  // [0:18] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_filestate_v1_ops_proto_init() }
@@ -1288,7 +1348,7 @@ func file_holdfast_filestate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_ops_proto_rawDesc), len(file_holdfast_filestate_v1_ops_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   16,
+			NumMessages:   17,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

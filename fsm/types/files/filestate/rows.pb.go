@@ -128,6 +128,56 @@ func (Phase) EnumDescriptor() ([]byte, []int) {
 	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{1}
 }
 
+// Verdict is what a step has decided about a file.
+type Verdict int32
+
+const (
+	Verdict_UNDECIDED Verdict = 0
+	Verdict_PASSED    Verdict = 1
+	Verdict_REJECTED  Verdict = 2
+)
+
+// Enum value maps for Verdict.
+var (
+	Verdict_name = map[int32]string{
+		0: "UNDECIDED",
+		1: "PASSED",
+		2: "REJECTED",
+	}
+	Verdict_value = map[string]int32{
+		"UNDECIDED": 0,
+		"PASSED":    1,
+		"REJECTED":  2,
+	}
+)
+
+func (x Verdict) Enum() *Verdict {
+	p := new(Verdict)
+	*p = x
+	return p
+}
+
+func (x Verdict) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Verdict) Descriptor() protoreflect.EnumDescriptor {
+	return file_holdfast_filestate_v1_rows_proto_enumTypes[2].Descriptor()
+}
+
+func (Verdict) Type() protoreflect.EnumType {
+	return &file_holdfast_filestate_v1_rows_proto_enumTypes[2]
+}
+
+func (x Verdict) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Verdict.Descriptor instead.
+func (Verdict) EnumDescriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{2}
+}
+
 type File struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    []byte                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -180,6 +230,8 @@ type File struct {
 	// The pending webhook event, and when it occurred.
 	Notice      string `protobuf:"bytes,35,opt,name=notice,proto3" json:"notice,omitempty"`
 	NoticeSince int64  `protobuf:"varint,36,opt,name=notice_since,json=noticeSince,proto3" json:"notice_since,omitempty"`
+	// The number of events so far, which tells apart two events of the same type. Counted from feature level 18 on.
+	NoticeCount uint32 `protobuf:"varint,51,opt,name=notice_count,json=noticeCount,proto3" json:"notice_count,omitempty"`
 	// When the leader next polls the running tasks and retries the webhook event.
 	CheckAt int64 `protobuf:"varint,37,opt,name=check_at,json=checkAt,proto3" json:"check_at,omitempty"`
 	// Whether the leader has work for this file. revision is incremented whenever work is added.
@@ -490,6 +542,13 @@ func (x *File) GetNoticeSince() int64 {
 	return 0
 }
 
+func (x *File) GetNoticeCount() uint32 {
+	if x != nil {
+		return x.NoticeCount
+	}
+	return 0
+}
+
 func (x *File) GetCheckAt() int64 {
 	if x != nil {
 		return x.CheckAt
@@ -766,15 +825,21 @@ func (x *Part) GetSize() int64 {
 type Step struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Name  string                 `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// waiting, running, done, skipped or failed.
+	// waiting, running, done, skipped, failed or rejected.
 	State    string   `protobuf:"bytes,2,opt,name=state,proto3" json:"state,omitempty"`
 	Reason   string   `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	Metadata []*Entry `protobuf:"bytes,4,rep,name=metadata,proto3" json:"metadata,omitempty"`
 	Task     string   `protobuf:"bytes,5,opt,name=task,proto3" json:"task,omitempty"`
 	// The step failed because its task finished without a report. If the task is retried, its report replaces this result.
-	Abandoned     bool `protobuf:"varint,6,opt,name=abandoned,proto3" json:"abandoned,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Abandoned bool `protobuf:"varint,6,opt,name=abandoned,proto3" json:"abandoned,omitempty"`
+	// The file is not ready until it has passed this step. Never set for the scan.
+	Required bool `protobuf:"varint,7,opt,name=required,proto3" json:"required,omitempty"`
+	// The fencing token of reports. It is 0 for the run after the upload.
+	Run uint32 `protobuf:"varint,8,opt,name=run,proto3" json:"run,omitempty"`
+	// The verdict of earlier runs, which applies until this run has one.
+	PreviousVerdict Verdict `protobuf:"varint,9,opt,name=previous_verdict,json=previousVerdict,proto3,enum=holdfast.filestate.v1.Verdict" json:"previous_verdict,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Step) Reset() {
@@ -847,6 +912,27 @@ func (x *Step) GetAbandoned() bool {
 		return x.Abandoned
 	}
 	return false
+}
+
+func (x *Step) GetRequired() bool {
+	if x != nil {
+		return x.Required
+	}
+	return false
+}
+
+func (x *Step) GetRun() uint32 {
+	if x != nil {
+		return x.Run
+	}
+	return 0
+}
+
+func (x *Step) GetPreviousVerdict() Verdict {
+	if x != nil {
+		return x.PreviousVerdict
+	}
+	return Verdict_UNDECIDED
 }
 
 type Derived struct {
@@ -1351,7 +1437,7 @@ var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xb1\v\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xd4\v\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1395,7 +1481,8 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\rexpiry_set_at\x18! \x01(\x03R\vexpirySetAt\x12!\n" +
 	"\fretain_until\x18\" \x01(\x03R\vretainUntil\x12\x16\n" +
 	"\x06notice\x18# \x01(\tR\x06notice\x12!\n" +
-	"\fnotice_since\x18$ \x01(\x03R\vnoticeSince\x12\x19\n" +
+	"\fnotice_since\x18$ \x01(\x03R\vnoticeSince\x12!\n" +
+	"\fnotice_count\x183 \x01(\rR\vnoticeCount\x12\x19\n" +
 	"\bcheck_at\x18% \x01(\x03R\acheckAt\x12\x12\n" +
 	"\x04todo\x18& \x01(\bR\x04todo\x12\x1a\n" +
 	"\brevision\x18' \x01(\x04R\brevision\x12\x19\n" +
@@ -1416,14 +1503,17 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x05parts\x18\x01 \x03(\v2\x1b.holdfast.filestate.v1.PartR\x05parts\".\n" +
 	"\x04Part\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"\xb4\x01\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"\xad\x02\n" +
 	"\x04Step\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x128\n" +
 	"\bmetadata\x18\x04 \x03(\v2\x1c.holdfast.filestate.v1.EntryR\bmetadata\x12\x12\n" +
 	"\x04task\x18\x05 \x01(\tR\x04task\x12\x1c\n" +
-	"\tabandoned\x18\x06 \x01(\bR\tabandoned\"d\n" +
+	"\tabandoned\x18\x06 \x01(\bR\tabandoned\x12\x1a\n" +
+	"\brequired\x18\a \x01(\bR\brequired\x12\x10\n" +
+	"\x03run\x18\b \x01(\rR\x03run\x12I\n" +
+	"\x10previous_verdict\x18\t \x01(\x0e2\x1e.holdfast.filestate.v1.VerdictR\x0fpreviousVerdict\"d\n" +
 	"\aDerived\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x12\n" +
@@ -1469,7 +1559,12 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\tUPLOADING\x10\x00\x12\f\n" +
 	"\bFINISHED\x10\x01\x12\v\n" +
 	"\aREFUSED\x10\x02\x12\v\n" +
-	"\aDELETED\x10\x03BDZBgithub.com/holdfastdb/holdfast/fsm/types/files/filestate;filestateb\x06proto3"
+	"\aDELETED\x10\x03*2\n" +
+	"\aVerdict\x12\r\n" +
+	"\tUNDECIDED\x10\x00\x12\n" +
+	"\n" +
+	"\x06PASSED\x10\x01\x12\f\n" +
+	"\bREJECTED\x10\x02BDZBgithub.com/holdfastdb/holdfast/fsm/types/files/filestate;filestateb\x06proto3"
 
 var (
 	file_holdfast_filestate_v1_rows_proto_rawDescOnce sync.Once
@@ -1483,43 +1578,45 @@ func file_holdfast_filestate_v1_rows_proto_rawDescGZIP() []byte {
 	return file_holdfast_filestate_v1_rows_proto_rawDescData
 }
 
-var file_holdfast_filestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
+var file_holdfast_filestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
 var file_holdfast_filestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
 var file_holdfast_filestate_v1_rows_proto_goTypes = []any{
 	(Kind)(0),         // 0: holdfast.filestate.v1.Kind
 	(Phase)(0),        // 1: holdfast.filestate.v1.Phase
-	(*File)(nil),      // 2: holdfast.filestate.v1.File
-	(*Entry)(nil),     // 3: holdfast.filestate.v1.Entry
-	(*Segment)(nil),   // 4: holdfast.filestate.v1.Segment
-	(*Page)(nil),      // 5: holdfast.filestate.v1.Page
-	(*Part)(nil),      // 6: holdfast.filestate.v1.Part
-	(*Step)(nil),      // 7: holdfast.filestate.v1.Step
-	(*Derived)(nil),   // 8: holdfast.filestate.v1.Derived
-	(*Share)(nil),     // 9: holdfast.filestate.v1.Share
-	(*Download)(nil),  // 10: holdfast.filestate.v1.Download
-	(*Usage)(nil),     // 11: holdfast.filestate.v1.Usage
-	(*TypeUsage)(nil), // 12: holdfast.filestate.v1.TypeUsage
-	(*Day)(nil),       // 13: holdfast.filestate.v1.Day
-	(*Keyed)(nil),     // 14: holdfast.filestate.v1.Keyed
-	(*Empty)(nil),     // 15: holdfast.filestate.v1.Empty
+	(Verdict)(0),      // 2: holdfast.filestate.v1.Verdict
+	(*File)(nil),      // 3: holdfast.filestate.v1.File
+	(*Entry)(nil),     // 4: holdfast.filestate.v1.Entry
+	(*Segment)(nil),   // 5: holdfast.filestate.v1.Segment
+	(*Page)(nil),      // 6: holdfast.filestate.v1.Page
+	(*Part)(nil),      // 7: holdfast.filestate.v1.Part
+	(*Step)(nil),      // 8: holdfast.filestate.v1.Step
+	(*Derived)(nil),   // 9: holdfast.filestate.v1.Derived
+	(*Share)(nil),     // 10: holdfast.filestate.v1.Share
+	(*Download)(nil),  // 11: holdfast.filestate.v1.Download
+	(*Usage)(nil),     // 12: holdfast.filestate.v1.Usage
+	(*TypeUsage)(nil), // 13: holdfast.filestate.v1.TypeUsage
+	(*Day)(nil),       // 14: holdfast.filestate.v1.Day
+	(*Keyed)(nil),     // 15: holdfast.filestate.v1.Keyed
+	(*Empty)(nil),     // 16: holdfast.filestate.v1.Empty
 }
 var file_holdfast_filestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.filestate.v1.File.kind:type_name -> holdfast.filestate.v1.Kind
 	1,  // 1: holdfast.filestate.v1.File.phase:type_name -> holdfast.filestate.v1.Phase
-	3,  // 2: holdfast.filestate.v1.File.metadata:type_name -> holdfast.filestate.v1.Entry
-	4,  // 3: holdfast.filestate.v1.File.segments:type_name -> holdfast.filestate.v1.Segment
-	7,  // 4: holdfast.filestate.v1.File.steps:type_name -> holdfast.filestate.v1.Step
-	8,  // 5: holdfast.filestate.v1.File.derived:type_name -> holdfast.filestate.v1.Derived
-	9,  // 6: holdfast.filestate.v1.File.shares:type_name -> holdfast.filestate.v1.Share
-	6,  // 7: holdfast.filestate.v1.Page.parts:type_name -> holdfast.filestate.v1.Part
-	3,  // 8: holdfast.filestate.v1.Step.metadata:type_name -> holdfast.filestate.v1.Entry
-	10, // 9: holdfast.filestate.v1.Share.recent:type_name -> holdfast.filestate.v1.Download
-	12, // 10: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
-	11, // [11:11] is the sub-list for method output_type
-	11, // [11:11] is the sub-list for method input_type
-	11, // [11:11] is the sub-list for extension type_name
-	11, // [11:11] is the sub-list for extension extendee
-	0,  // [0:11] is the sub-list for field type_name
+	4,  // 2: holdfast.filestate.v1.File.metadata:type_name -> holdfast.filestate.v1.Entry
+	5,  // 3: holdfast.filestate.v1.File.segments:type_name -> holdfast.filestate.v1.Segment
+	8,  // 4: holdfast.filestate.v1.File.steps:type_name -> holdfast.filestate.v1.Step
+	9,  // 5: holdfast.filestate.v1.File.derived:type_name -> holdfast.filestate.v1.Derived
+	10, // 6: holdfast.filestate.v1.File.shares:type_name -> holdfast.filestate.v1.Share
+	7,  // 7: holdfast.filestate.v1.Page.parts:type_name -> holdfast.filestate.v1.Part
+	4,  // 8: holdfast.filestate.v1.Step.metadata:type_name -> holdfast.filestate.v1.Entry
+	2,  // 9: holdfast.filestate.v1.Step.previous_verdict:type_name -> holdfast.filestate.v1.Verdict
+	11, // 10: holdfast.filestate.v1.Share.recent:type_name -> holdfast.filestate.v1.Download
+	13, // 11: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
+	12, // [12:12] is the sub-list for method output_type
+	12, // [12:12] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_filestate_v1_rows_proto_init() }
@@ -1532,7 +1629,7 @@ func file_holdfast_filestate_v1_rows_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_rows_proto_rawDesc), len(file_holdfast_filestate_v1_rows_proto_rawDesc)),
-			NumEnums:      2,
+			NumEnums:      3,
 			NumMessages:   14,
 			NumExtensions: 0,
 			NumServices:   0,

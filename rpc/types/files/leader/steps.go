@@ -4,10 +4,12 @@ import (
 	"context"
 	"encoding/hex"
 	"encoding/json"
+	"fmt"
 	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	queuespb "github.com/holdfastdb/holdfast/api/pb/queues"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
@@ -36,31 +38,53 @@ func (t *term) reconcileSteps(ctx context.Context, f *state.File) (started []*st
 			}
 		}
 
-		task, err := t.enqueue(ctx, f, step.Name)
+		task, err := t.enqueue(ctx, f, step)
 		if err != nil {
 			return nil, err
 		}
-		started = append(started, &state.Step{Name: step.Name, Task: task})
+		started = append(started, &state.Step{Name: step.Name, Task: task, Run: step.Run})
 	}
 
 	return started, nil
 }
 
 // enqueue enqueues the task for a step and returns its id. If the task already exists, enqueue returns the existing id.
-func (t *term) enqueue(ctx context.Context, f *state.File, step string) (task string, _ error) {
-	id := hex.EncodeToString(f.Id)
-	payload, err := json.Marshal(pb.Task{FileID: id, Space: f.Space})
+func (t *term) enqueue(ctx context.Context, f *state.File, step *state.Step) (task string, _ error) {
+	payload, err := json.Marshal(pb.Task{FileID: hex.EncodeToString(f.Id), Space: f.Space, Run: step.Run})
 	if err != nil {
 		return "", err
 	}
 
-	resp, err := t.tasks.Enqueue(ctx, &queuespb.NewTask{
-		Queue: pb.Queue, Type: step, Payload: payload, MaxAttempts: new(uint32(maxAttempts)), UniqueKey: id + "/" + step, UniqueWindow: dedupWindowSeconds,
-	})
+	req := &queuespb.NewTask{
+		Queue: pb.Queue, Type: step.Name, Payload: payload, MaxAttempts: new(uint32(maxAttempts)),
+		UniqueKey: uniqueKey(f, step), UniqueWindow: dedupWindowSeconds,
+	}
+	if serve.AllHaveLevel(t.node, fsm.MessagesLevel) { // earlier levels do not fully support fairness keys
+		req.FairnessKey = fairnessKey(f, step)
+	}
+
+	resp, err := t.tasks.Enqueue(ctx, req)
 	if existingTask := serve.HolderOf(err); existingTask != "" {
 		return existingTask, nil
 	}
 	return resp.GetTaskId(), err
+}
+
+// uniqueKey returns the unique key of the task for the current run of a step.
+func uniqueKey(f *state.File, step *state.Step) string {
+	if step.Run == 0 {
+		return fmt.Sprintf("%x/%s", f.Id, step.Name)
+	}
+	return fmt.Sprintf("%x/%s/%d", f.Id, step.Name, step.Run)
+}
+
+// fairnessKey returns the key by which tasks take turns. Reruns have a key of their own, so that reprocessing a whole space does not
+// delay its new uploads. No space has an asterisk in its name.
+func fairnessKey(f *state.File, step *state.Step) string {
+	if step.Run == 0 {
+		return f.Space
+	}
+	return f.Space + "*rerun"
 }
 
 // failIfTaskFinished marks a step as failed if its task has finished. If the worker has already reported a result, the state machine keeps
@@ -72,7 +96,7 @@ func (t *term) failIfTaskFinished(ctx context.Context, f *state.File, step *stat
 	}
 
 	// If files were restored without queues, the step's task id may now belong to an unrelated task.
-	if task.Queue != pb.Queue || task.UniqueKey != hex.EncodeToString(f.Id)+"/"+step.Name {
+	if task.Queue != pb.Queue || task.UniqueKey != uniqueKey(f, step) {
 		return serve.Errorf(serve.NotFound, "the step has no task")
 	}
 	if task.FinishedAt == nil {
@@ -84,13 +108,13 @@ func (t *term) failIfTaskFinished(ctx context.Context, f *state.File, step *stat
 		reason += ": " + strings.ToValidUTF8(task.Error[:min(len(task.Error), maxReason)], "")
 	}
 
-	req := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true}}
+	req := &state.Report{Ref: &state.Ref{File: f.Id}, Step: &state.Step{Name: step.Name, State: pb.Failed, Reason: reason, Abandoned: true, Run: step.Run}}
 	if step.Name == pb.Scan {
 		req.Scan = pb.Unscanned
 	}
 
 	_, err = store.Do[state.File](ctx, t.node, machine.OpReport, req)
-	if serve.KindOf(err) == serve.NotFound { // the file is gone
+	if kind := serve.KindOf(err); kind == serve.NotFound || kind == serve.Conflict { // the file is gone, or a new run has started
 		return nil
 	}
 	return err

@@ -34,6 +34,8 @@ type event struct {
 type eventData struct {
 	FileID string `json:"file_id"`
 	Space  string `json:"space"`
+	// Reason says why the file was rejected. Only file.refused has it.
+	Reason string `json:"reason,omitempty"`
 	// URLs lists the URL of the file's content, followed by the URL of each derived file.
 	URLs []string `json:"urls"`
 }
@@ -86,6 +88,16 @@ func (t *term) message(settings *pb.FileSpace, f *state.File) webhook.Message {
 		data.URLs = append(data.URLs, t.signer.ContentURL(settings, f.Id, d.Name))
 	}
 
+	if f.Notice == pb.EventRefused {
+		data.Reason = f.Reason
+	}
+
+	// Receivers deduplicate by id, and a rerun can repeat an event type.
+	id := data.FileID + "-" + f.Notice[len("file."):]
+	if f.NoticeCount > 1 {
+		id += fmt.Sprint("-", f.NoticeCount)
+	}
+
 	body, _ := json.Marshal(event{f.Notice, time.UnixMilli(f.NoticeSince).UTC(), data}) // cannot fail with these types
-	return webhook.Message{ID: data.FileID + "-" + f.Notice[len("file."):], Body: body}
+	return webhook.Message{ID: id, Body: body}
 }

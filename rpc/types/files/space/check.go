@@ -72,6 +72,12 @@ func normalize(s *pb.FileSpace) error {
 		}
 	}
 
+	for i, step := range s.RequiredSteps {
+		if !slices.Contains(s.Steps, step) || slices.Contains(s.RequiredSteps[:i], step) {
+			c.Failf("required_steps has %.64q, which is not in steps or is listed twice", step)
+		}
+	}
+
 	normalizeImages(&c, s.Images)
 	checkStorageClass(&c, s.GetStorageClass())
 	checkURLs(&c, s)

@@ -194,6 +194,11 @@ func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error)
 		req.WebhookUrl = nil
 	}
 
+	// An older node would serve files without waiting for their required steps.
+	if len(req.RequiredSteps) > 0 && !serve.AllHaveLevel(s.env.Node, fsm.FileReviewLevel) {
+		return nil, fsm.ErrTooNew
+	}
+
 	old, space, err := s.containers.Put(ctx, req.Space, req.Revision, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 		return s.applyRequest(ctx, req, old)
 	})
@@ -203,6 +208,7 @@ func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error)
 
 	if old != nil {
 		warnAboutChanges(ctx, old.Space, space)
+		warnAboutRequiredSteps(ctx, old.Space, space)
 	}
 	if old.GetSpace().GetWebhookUrl() != "" && req.WebhookUrl != nil && *req.WebhookUrl == "" {
 		serve.Warnf(ctx, "the webhook is removed, and the events that it has not received yet are dropped")
@@ -292,11 +298,26 @@ func warnAboutChanges(ctx context.Context, old, space *pb.FileSpace) {
 	case hadScan && space.GetServeUnscanned() && !old.GetServeUnscanned():
 		serve.Warnf(ctx, "files that the scanner could not check are served now, including the existing ones")
 	case !hadScan && hasScan && !space.GetServeUnscanned():
-		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: set serve_unscanned to serve them")
+		serve.Warnf(ctx, "files that the space has already are not scanned, and so are no longer served: scan them with holdfast file space rerun, or set serve_unscanned")
 	}
 
 	if len(old.Types) > 0 && len(space.Types) == 0 {
 		serve.Warnf(ctx, "the space now accepts files of any type")
+	}
+}
+
+// warnAboutRequiredSteps warns about steps that have become required, or are no longer required.
+func warnAboutRequiredSteps(ctx context.Context, old, space *pb.FileSpace) {
+	for _, step := range space.RequiredSteps {
+		if step != pb.Scan && !slices.Contains(old.RequiredSteps, step) {
+			serve.Warnf(ctx, "existing files that have not passed the step %s are no longer served: run it with holdfast file space rerun", step)
+		}
+	}
+
+	for _, step := range old.RequiredSteps {
+		if step != pb.Scan && !slices.Contains(space.RequiredSteps, step) {
+			serve.Warnf(ctx, "new files are now served without passing the step %s", step)
+		}
 	}
 }
 

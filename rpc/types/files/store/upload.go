@@ -96,14 +96,19 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 	}
 
 	for _, name := range settings.Steps {
-		step := &state.Step{Name: name, State: pb.Waiting}
-		if !stepApplies(name, contentType) {
-			step.State = pb.Skipped
-			step.Reason = "it is not for the type " + contentType
-		}
-		end.Steps = append(end.Steps, step)
+		end.Steps = append(end.Steps, NewStep(settings, name, contentType))
 	}
 	return end
+}
+
+// NewStep returns the initial state of a step for a file of the given type.
+func NewStep(settings *pb.FileSpace, name, contentType string) *state.Step {
+	step := &state.Step{Name: name, State: pb.Waiting, Required: name != pb.Scan && slices.Contains(settings.RequiredSteps, name)}
+	if !stepApplies(name, contentType) {
+		step.State = pb.Skipped
+		step.Reason = "it is not for the type " + contentType
+	}
+	return step
 }
 
 // stepApplies reports whether a step applies to a content type.

@@ -42,6 +42,10 @@ func New(c *cli.CLI) *cobra.Command {
 				"retain_until as retain-until": "prevent its deletion for this duration, or until this time", "clear": "field to remove, such as expires_at; repeatable",
 			},
 		},
+		cli.RPCCommand{
+			Use: "rerun ID STEP", Short: "Run a step of a file again", Example: "  holdfast file rerun " + exampleID + " scan",
+			Method: service + "RerunStep", Args: []string{"file_id", "name"}, Table: infoTable,
+		},
 		cli.RPCCommand{Use: "delete ID", Short: "Delete a file", Example: "  holdfast file delete " + exampleID, Method: service + "DeleteFile", Args: id},
 		cli.RPCCommand{
 			Use: "sign SPACE", Short: "Create read-only download URLs with an expiry, like presigned URLs",
@@ -77,7 +81,9 @@ func New(c *cli.CLI) *cobra.Command {
 		cmd.AddCommand(transfer)
 	}
 
-	cmd.AddCommand(newSpace(c), newDecoder(c))
+	space := newSpace(c)
+	space.AddCommand(newRerun(c))
+	cmd.AddCommand(space, newDecoder(c))
 	cmd.Example = `  holdfast file put photos cat.jpg
   holdfast file list photos`
 	return cmd
@@ -86,7 +92,7 @@ func New(c *cli.CLI) *cobra.Command {
 func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
 	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public", "revision"}
-	allColumns := append([]string{"images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
+	allColumns := append([]string{"required_steps", "images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	allColumns = append(allColumns, "webhook_delivery.state", "webhook_delivery.error")
 	return c.CommandGroup("space", "Manage spaces, which hold the settings for their files",
 		cli.RPCCommand{
@@ -96,10 +102,11 @@ func newSpace(c *cli.CLI) *cobra.Command {
 			Flags: cli.Help{
 				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes; 0 for no limit (default 20 GiB; 1 TiB with a bucket)",
 				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
-				"images as image": "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
+				"required_steps as required-step": "step that a file must pass before it is served; repeatable",
+				"images as image":                 "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
 				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
-				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready and file.deleted",
-				"clear": "list to empty: types, steps or images", "revision": cli.RevisionHelp,
+				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready, file.refused and file.deleted",
+				"clear": "list to empty: types, steps, required_steps or images", "revision": cli.RevisionHelp,
 			},
 		},
 		cli.RPCCommand{Use: "get SPACE", Short: "Show a space", Example: "  holdfast file space get photos", Method: service + "GetSpace", Args: name, Columns: allColumns, Vertical: true},

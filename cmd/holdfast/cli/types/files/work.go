@@ -64,7 +64,7 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 	f.StringVar(&cfg.Clamd, "clamd", "", "address of clamd, as HOST:PORT or the path of a socket; its configuration needs AlertExceedsMax yes and AlertEncrypted yes")
 	cli.AllowEmpty(cmd, "clamd")
 	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "size in bytes above which a file is not scanned; at most MaxFileSize of clamd")
-	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of steps that run at a time; an image gets up to 2 GiB")
+	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of files that each step processes at a time; an image gets up to 2 GiB")
 	f.DurationVar(&cfg.TimeLimit, "time-limit", time.Hour, "time after which a step fails")
 	f.BoolVar(&stopOnStdinEOF, "until-input-ends", false, "stop when standard input is closed")
 	_ = f.MarkHidden("until-input-ends") // fails only for an unknown flag

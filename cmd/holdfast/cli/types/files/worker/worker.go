@@ -19,6 +19,8 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client"
 	"github.com/holdfastdb/holdfast/client/files"
@@ -64,8 +66,10 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 		cfg.Log.Info("files with the step scan wait, because this worker has no --clamd")
 	}
 
-	w := c.Queues().NewWorker([]string{files.Queue}, &queues.WorkerOptions{Concurrency: cfg.Concurrency, Logger: cfg.Log})
+	// Each step has its own concurrency slots, so that a scan never waits for a conversion, nor a thumbnail for a video.
+	group, ctx := errgroup.WithContext(ctx)
 	for name, run := range steps {
+		w := c.Queues().NewWorker([]string{files.Queue}, &queues.WorkerOptions{Concurrency: cfg.Concurrency, Logger: cfg.Log})
 		w.Handle(name, queues.JSON(func(ctx context.Context, _ *queues.Task, task files.Task) error {
 			j := &job{Config: cfg, files: c.Files()}
 			err := j.do(ctx, task, name, run)
@@ -75,9 +79,10 @@ func Run(ctx context.Context, c *client.Client, cfg Config) error {
 			}
 			return err
 		}))
+		group.Go(func() error { return w.Run(ctx) })
 	}
 
-	return w.Run(ctx)
+	return group.Wait()
 }
 
 // job is one run of a processing step on one file.
@@ -103,9 +108,7 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		return err
 	}
 
-	// A failed step runs again if an operator retries its task.
-	needsRun := func(s files.Step) bool { return s.Name == name && s.State != files.Done && s.State != files.Skipped }
-	if !slices.ContainsFunc(j.file.Steps, needsRun) || j.file.State == files.Refused {
+	if !needsRun(j.file, name, task.Run) {
 		return nil
 	}
 
@@ -127,9 +130,19 @@ func (j *job) do(ctx context.Context, task files.Task, name string, run step) (e
 		return err
 	}
 
-	opts := &files.ReportStepOptions{Reason: report.Reason, Metadata: report.Metadata, Words: report.Words, SHA256: report.SHA256}
+	opts := &files.ReportStepOptions{Run: task.Run, Reason: report.Reason, Metadata: report.Metadata, Words: report.Words, SHA256: report.SHA256}
 	_, err = j.files.ReportStep(ctx, task.FileID, name, report.State, opts)
 	return err
+}
+
+// needsRun reports whether the given run of a step is the current one, and still needs a result.
+func needsRun(file *files.File, name string, run uint32) bool {
+	return slices.ContainsFunc(file.Steps, func(s files.Step) bool {
+		// A failed step runs again if an operator retries its task. For a rejected file, only a scan is retried.
+		isOpen := s.State == files.Waiting || s.State == files.Running || s.State == files.Failed
+		mayRun := file.State != files.Refused || name == pb.Scan || s.State != files.Failed
+		return s.Name == name && s.Run == run && isOpen && mayRun
+	})
 }
 
 // newReport returns a report with the given state and a formatted reason.
