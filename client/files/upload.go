@@ -131,12 +131,16 @@ func (u *upload) create(ctx context.Context, path string, header http.Header) er
 	}
 
 	defer resp.Body.Close()
-	location, err := url.Parse(resp.Header.Get("Location"))
-	if err != nil {
+
+	// The SDK talks to the nodes directly, so it drops the host and any path prefix of --public-url.
+	location := resp.Header.Get("Location")
+	start := strings.LastIndex(location, "/api/v1/uploads/")
+	if start < 0 {
 		return fmt.Errorf("%w: the node returned an invalid Location", conn.ErrInternal)
 	}
 
-	u.id, u.path = resp.Header.Get(filespb.HeaderFileID), location.Path // the path works on every node
+	u.id = resp.Header.Get(filespb.HeaderFileID)
+	u.path = location[start:]
 	u.transfer.RecordProgress()
 	return nil
 }
@@ -163,7 +167,7 @@ func (u *upload) send(ctx context.Context, offsetKnown bool) error {
 func (u *upload) exchange(ctx context.Context, method string, header http.Header, body io.Reader, size int64) error {
 	resp, err := u.transfer.Send(ctx, method, u.path, header, body, size)
 	switch statusErr, _ := errors.AsType[*conn.StatusError](err); {
-	case statusErr != nil && statusErr.Status == http.StatusConflict: // delayed data from an earlier attempt has advanced the offset
+	case statusErr != nil && statusErr.Status == http.StatusConflict: // a delayed attempt has taken over, or has advanced the offset
 		return fmt.Errorf("%w: %s", conn.ErrUnavailable, statusErr.Detail)
 	case statusErr != nil && statusErr.Status == http.StatusGone:
 		return fmt.Errorf("%w: the file was rejected; its description has the reason", conn.ErrInvalid)

@@ -128,6 +128,32 @@ func TestUploadOffsetNeverRegressesAcrossPowerCuts(t *testing.T) {
 	})
 }
 
+func TestHeadTakesOverFromOpenRequestOnAnotherNode(t *testing.T) {
+	withBrowser(t, func(b *browser) {
+		const chunkType = "application/offset+octet-stream"
+		first, second := b.list()[0], b.list()[1]
+		_, created := b.send(first, "POST", "/api/v1/spaces/s/uploads", nil, "Upload-Length", "6")
+		target, err := url.Parse(created.Get("Location"))
+		b.must(err)
+
+		stale, err := b.net.Host(clientIPs[2]).Dial(b.t.Context(), fmt.Sprintf("%s:%d", first.ip, httpPort))
+		b.must(err)
+		defer stale.Close()
+		_, err = fmt.Fprintf(stale, "PATCH %s HTTP/1.1\r\nHost: %s\r\nTus-Resumable: 1.0.0\r\nContent-Type: %s\r\n"+
+			"Upload-Offset: 0\r\nContent-Length: 6\r\n\r\nabc", target.Path, target.Host, chunkType)
+		b.must(err)
+		time.Sleep(time.Second)
+
+		_, head := b.send(second, "HEAD", target.Path, nil)
+		time.Sleep(10 * time.Second) // the first node tries to store its buffer
+
+		status, _ := b.send(second, "PATCH", target.Path, []byte("abcdef"), "Content-Type", chunkType, "Upload-Offset", head.Get("Upload-Offset"))
+		if status != http.StatusNoContent {
+			b.t.Errorf("PATCH at the offset %q from HEAD: got status %d, want 204", head.Get("Upload-Offset"), status)
+		}
+	})
+}
+
 func TestDelayedUploadDoesNotResurrectDeletedFile(t *testing.T) {
 	withBrowser(t, func(b *browser) {
 		ctx := b.t.Context()

@@ -239,7 +239,7 @@ var wildcard = regexp.MustCompile(`\{[^}]*\}`)
 // routesOf returns a request such as "GET /a/1" for each HTTP route of an operation.
 func routesOf(op serve.Info) (routes []string) {
 	if op.HTTP {
-		return []string{wildcard.ReplaceAllString(op.Name, "1")}
+		return []string{wildcard.ReplaceAllString(strings.TrimSuffix(op.Name, "{$}"), "1")}
 	}
 
 	d, err := protoregistry.GlobalFiles.FindDescriptorByName(protoreflect.FullName(strings.ReplaceAll(strings.TrimPrefix(op.Method, "/"), "/", ".")))

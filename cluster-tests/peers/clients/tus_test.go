@@ -283,6 +283,29 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 	})
 }
 
+func TestTusJSPausesAndResumesWithoutConflict(t *testing.T) {
+	data := randomBytes(12 << 20)
+	script := npmInstall(t, "testdata/tus")
+	path := filepath.Join(script, "data.bin")
+	must(t, os.WriteFile(path, data, 0o600))
+
+	n := startSingleNode(t)
+	api := filesOf(t, &files.SpaceConfig{}, n)
+	for _, options := range []string{
+		`{}`,
+		`{"parallelUploads": 3, "headers": {"Idempotency-Key": "parallel"}}`,
+		`{"uploadLengthDeferred": true, "chunkSize": 5000000}`,
+	} {
+		out, err := exec.Command("node", filepath.Join(script, "pause.cjs"), "http://"+n.HTTP+"/api/v1/spaces/s/uploads", path, options).CombinedOutput()
+		if err != nil {
+			t.Fatalf("with the options %s: %v: %s", options, err, out)
+		}
+		if !bytes.Equal(download(t, api, strings.TrimSpace(string(out)), nil), data) {
+			t.Errorf("with the options %s: the file differs from the original", options)
+		}
+	}
+}
+
 // inBothStores runs test twice: with file contents stored in the cluster, and in an S3 bucket.
 func inBothStores(t *testing.T, test func(t *testing.T, flags []string)) {
 	t.Run("cluster", func(t *testing.T) { test(t, nil) })

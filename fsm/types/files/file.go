@@ -237,6 +237,9 @@ func deleteFile(tx *fsm.Tx, ref *state.Ref) (*state.Empty, error) {
 		}
 	}
 
+	if ref.KeepComplete && IsComplete(f) {
+		return &state.Empty{}, nil
+	}
 	if f.RetainUntil > int64(tx.Now()) {
 		return nil, fsm.Errorf(fsm.Conflict, "the file must be kept until its retain_until")
 	}

@@ -5,7 +5,7 @@
 // upload. Processing steps, such as a virus scan, run after the upload and can attach derived files, such as thumbnails.
 //
 // A file's id begins with its hash slot, and all of its rows and blobs are in that slot. An append is rejected unless its
-// offset matches the upload's stored offset, so uploads need no locks. The append that reaches the declared length also
+// offset and fencing token match the upload's, so uploads need no locks. The append that reaches the declared length also
 // finishes the file and schedules its steps. See docs/design/files.md for the design.
 package files
 
@@ -30,6 +30,7 @@ const (
 	OpChecked    = 9  // Checked → Empty
 	OpDropReader = 10 // Ref, whose User field holds the reader → Empty
 	OpRerun      = 14 // Rerun → File
+	OpTakeOver   = 15 // TakeOver → Appended
 
 	OpFile   = 64 // Ref → File
 	OpRow    = 65 // Ref → Appended, with a file of any kind and phase
@@ -49,6 +50,9 @@ const ReadersLevel = 15
 
 // ReviewLevel is the feature level that added required steps, rejection by any step, the event file.refused and OpRerun.
 const ReviewLevel = fsm.FileReviewLevel
+
+// TakeOverLevel is the feature level that added OpTakeOver and Ref.KeepComplete.
+const TakeOverLevel = fsm.FileReviewLevel
 
 // Day is the length of a day in milliseconds.
 const Day = 24 * 3600 * 1000
@@ -98,6 +102,7 @@ func Type() fsm.Type {
 		Ops: append(blobs.Ops(),
 			message.Command(OpCreate, "create", create).Bulk(),
 			message.Command(OpAppend, "append", appendPart).Essential(),
+			message.Command(OpTakeOver, "take_over", takeOver).Essential().Since(TakeOverLevel),
 			message.Command(OpUpdate, "update", update),
 			message.Command(OpDelete, "delete", deleteFile).Essential(),
 			message.Command(OpReport, "report", report).Essential(),

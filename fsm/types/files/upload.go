@@ -125,8 +125,24 @@ func findPartials(tx *fsm.Tx, f *state.File, ids [][]byte) (partials []*state.Fi
 	return partials, nil
 }
 
+// takeOver increments an upload's fencing token, so that the appends of earlier requests fail, and returns the row like readRow.
+func takeOver(tx *fsm.Tx, req *state.TakeOver) (*state.Appended, error) {
+	f, err := files.GetNoCopy(tx, string(req.File))
+	if err != nil || !exists(f, tx.Now()) {
+		return &state.Appended{}, err
+	}
+
+	// A request with a wrong offset is itself stale, and must not interrupt its successor.
+	isStale := req.Offset != nil && *req.Offset != f.Offset
+	if f.Phase == state.Phase_UPLOADING && !isStale {
+		f.Writer++
+		save(tx, f)
+	}
+	return &state.Appended{File: f, Accepted: true}, nil
+}
+
 // appendPart appends a staged blob to an upload. The result's File is nil if the upload no longer exists, and Accepted is false
-// if the offset or length does not match. In both cases the blob is discarded.
+// if the offset, length or fencing token does not match. In both cases the blob is discarded.
 func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 	f, err := files.GetNoCopy(tx, string(req.File))
 	if err != nil {
@@ -172,9 +188,9 @@ func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 	return &state.Appended{File: f, Accepted: true}, err
 }
 
-// matchesUpload reports whether an append is consistent with the file's stored offset and length.
+// matchesUpload reports whether an append is consistent with the file's stored offset, length and fencing token.
 func matchesUpload(f *state.File, req *state.Append) bool {
-	if f.Phase != state.Phase_UPLOADING || f.Offset != req.Offset {
+	if f.Phase != state.Phase_UPLOADING || f.Offset != req.Offset || f.Writer != req.Writer {
 		return false
 	}
 

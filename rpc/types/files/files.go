@@ -37,6 +37,9 @@ const (
 	uploadPath      = secret.UploadPath + "{upload}"
 )
 
+// finalSlash is appended to the routes of the tus endpoint, because clients are often configured with a slash at its end.
+const finalSlash = "/{$}"
+
 // uploadRoutes are the routes of an upload URL. POST is for clients that use X-HTTP-Method-Override.
 var uploadRoutes = []string{"HEAD " + uploadPath, "PATCH " + uploadPath, "DELETE " + uploadPath, "POST " + uploadPath}
 
@@ -47,7 +50,7 @@ var Type = serve.Type{
 	State:     machine.Type(),
 	Services:  []protoreflect.FullName{"holdfast.files.v1.Files"},
 	Routes:    routes(),
-	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, contentRoute, derivedRoute, putDerivedRoute, shareRoute, signedRoute}),
+	Transfers: slices.Concat(uploadRoutes, []string{putRoute, createRoute, createRoute + finalSlash, contentRoute, derivedRoute, putDerivedRoute, shareRoute, signedRoute}),
 	Settings:  []serve.AnySettingKind{space.Settings, secret.Settings},
 	Open:      open,
 }
@@ -57,7 +60,9 @@ func routes() []serve.Route {
 	all := []serve.Route{
 		{Pattern: putRoute, Ticket: true},
 		{Pattern: createRoute, Ticket: true},
+		{Pattern: createRoute + finalSlash, Ticket: true},
 		{Pattern: describeRoute, Ticket: true},
+		{Pattern: describeRoute + finalSlash, Ticket: true},
 		{Pattern: "GET /api/v1/spaces/{space}/files", Ticket: true},
 		{Pattern: "GET /api/v1/files/{file_id}", Ticket: true},
 		{Pattern: "PATCH /api/v1/files/{file_id}", Ticket: true},
@@ -100,7 +105,7 @@ func open(env serve.Env) (*serve.Service, error) {
 
 	s.store = store.New(env, blobStore, s.spaces)
 
-	if s.tus, err = tus.New(env.Table, s.store, s.spaces, s.signer); err != nil {
+	if s.tus, err = tus.New(env, s.store, s.spaces, s.signer); err != nil {
 		return nil, err
 	}
 
@@ -140,8 +145,10 @@ func (s *service) ops() []serve.Op {
 
 		serve.On(serve.HTTP(putRoute, serve.Write, serve.Traffic, withStatus(s.put)), spaceInPath).HonorsKey(),
 		serve.On(serve.HTTP(createRoute, serve.Write, serve.Traffic, s.tus.Create), spaceInPath).HonorsKey(),
+		serve.On(serve.HTTP(createRoute+finalSlash, serve.Write, serve.Traffic, s.tus.Create), spaceInPath).HonorsKey(),
 		serve.HTTP(putDerivedRoute, serve.Admin, serve.Traffic, withStatus(s.putDerived)).Filtered().HonorsKey(),
 		serve.On(serve.HTTP(describeRoute, serve.Read, serve.Traffic, s.tus.Describe), spaceInPath),
+		serve.On(serve.HTTP(describeRoute+finalSlash, serve.Read, serve.Traffic, s.tus.Describe), spaceInPath),
 		serve.HTTP(contentRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(derivedRoute, serve.Read, serve.Traffic, withStatus(s.content)).Public(),
 		serve.HTTP(shareRoute, serve.Read, serve.Traffic, withStatus(s.shared)).Public(),

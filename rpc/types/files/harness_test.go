@@ -56,8 +56,9 @@ type node struct {
 
 // setup configures the node of a test.
 type setup struct {
-	inBucket bool // store content in a fake S3 bucket
-	memory   int  // value of --memory in bytes; 0 means the default
+	inBucket bool   // store content in a fake S3 bucket
+	memory   int    // value of --memory in bytes; 0 means the default
+	givenURL string // value of --public-url
 }
 
 // run runs test against a new node, and then checks the shards' invariants.
@@ -86,6 +87,10 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 		typ.Open = func(env serve.Env) (*serve.Service, error) {
 			env.Dial = n.dial
 			env.Web.PublicURL = publicURL
+			if s.givenURL != "" {
+				env.Web.PublicURL = s.givenURL
+				env.Web.PublicURLGiven = true
+			}
 			env.Options = []serve.Options{flags}
 			env.Memory = s.memory
 			var err error

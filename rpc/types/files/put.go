@@ -94,22 +94,26 @@ func receiveOnce[R any, P message[R]](r *http.Request, t *serve.Table, handle fu
 	})
 }
 
-// checkPlainBody rejects a request whose body is not the raw file content, or that has checksum headers that would be ignored.
+// checkPlainBody rejects a request whose body is not the raw file content.
 func checkPlainBody(r *http.Request) error {
 	if strings.HasPrefix(strings.ToLower(r.Header.Get("Content-Type")), "multipart/form-data") {
 		return serve.Invalidf("the body is a multipart form: send the bytes themselves, as with curl --data-binary @FILE")
 	}
-	return store.CheckHeaders(r.Header)
+	return nil
 }
 
 // writeBody verifies the bytes that an earlier attempt has stored, appends the rest of the request body, and finishes the file.
-func writeBody(r *http.Request, u *store.Upload) error {
-	if err := u.SkipStoredPrefix(r.Body); err != nil {
+func writeBody(r *http.Request, body *store.Body, u *store.Upload) error {
+	if err := u.TakeOver(r.Context()); err != nil {
 		return err
 	}
-	if _, err := u.Write(r.Context(), r.Body); err != nil {
+	if err := u.SkipStoredPrefix(body); err != nil {
 		return err
 	}
+	if _, err := u.Write(r.Context(), body, body); err != nil {
+		return err
+	}
+
 	if u.File.Deferred {
 		return u.DeclareLength(r.Context(), u.File.Offset)
 	}
@@ -121,6 +125,14 @@ func writeBody(r *http.Request, u *store.Upload) error {
 
 // receive stores the body of a request as the file f.
 func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
+	body, err := store.NewBody(r)
+	if err != nil {
+		return nil, err
+	}
+	if body.FileSHA256 != "" {
+		return nil, serve.Invalidf("the checksum must be the base64 of the digest's bytes, not of its hexadecimal digits")
+	}
+
 	f.Size = max(r.ContentLength, 0)
 	f.Deferred = r.ContentLength < 0
 	f.Key = s.signer.IdempotencyKey(r.Context(), f, r.Header.Get(options.HeaderKey))
@@ -129,7 +141,7 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 	u, err := s.store.Create(r.Context(), f)
 	mayExist := err == nil || serve.KindOf(err) == serve.OutcomeUnknown
 	if err == nil {
-		err = writeBody(r, u)
+		err = writeBody(r, body, u)
 	}
 	if err == nil {
 		return u.File, nil

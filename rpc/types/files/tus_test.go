@@ -63,9 +63,9 @@ func TestStalledUploadIsFlushedAfterFiveSeconds(t *testing.T) {
 		body, responded := u.startPatch(0)
 		_, _ = body.Write(random(40))
 		n.advance(4 * time.Second)
-		u.expectOffset(0)
+		n.file(u.id).wantFields("offset", "0")
 		n.advance(time.Second)
-		u.expectOffset(40)
+		n.file(u.id).wantFields("offset", "40")
 		_, _ = body.Write(random(60))
 		_ = body.Close()
 		(<-responded).wantStatus(http.StatusNoContent)
@@ -178,8 +178,6 @@ func TestDeclaringDeferredLengthFinishesUpload(t *testing.T) {
 		u.patch(5, nil, "Upload-Length", "11").wantStatus(http.StatusRequestEntityTooLarge)
 		u.patch(5, nil, "Upload-Length", "5").wantStatus(http.StatusNoContent)
 		n.expectFile(u.id, []byte("hello"))
-		n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0").wantStatus(http.StatusNoContent)
-		n.file(u.id).wantStatus(http.StatusNotFound)
 	})
 }
 
@@ -349,14 +347,12 @@ func TestJoinOfOtherPartsWithUsedKeyIsConflict(t *testing.T) {
 func TestRepeatedTerminationWithKeySucceeds(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace("")
-		for _, size := range []int{0, 10} { // a complete upload and an unfinished one
-			u := n.create(size)
-			for range 2 {
-				n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0", "Idempotency-Key", "k").wantStatus(http.StatusNoContent)
-			}
-			n.file(u.id).wantStatus(http.StatusNotFound)
-			n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0").wantStatus(http.StatusNotFound)
+		u := n.create(10)
+		for range 2 {
+			n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0", "Idempotency-Key", "k").wantStatus(http.StatusNoContent)
 		}
+		n.file(u.id).wantStatus(http.StatusNotFound)
+		n.doPublic("DELETE", u.url, nil, "Tus-Resumable", "1.0.0").wantStatus(http.StatusNotFound)
 	})
 }
 

@@ -30,7 +30,9 @@ type Ref struct {
 	// The space patterns of the client's grants. Empty means all spaces.
 	Spaces []string `protobuf:"bytes,2,rep,name=spaces,proto3" json:"spaces,omitempty"`
 	// The user of a ticket.
-	User          string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	User string `protobuf:"bytes,3,opt,name=user,proto3" json:"user,omitempty"`
+	// Makes a deletion do nothing if the file is complete. From feature level 18 on.
+	KeepComplete  bool `protobuf:"varint,4,opt,name=keep_complete,json=keepComplete,proto3" json:"keep_complete,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -84,6 +86,13 @@ func (x *Ref) GetUser() string {
 		return x.User
 	}
 	return ""
+}
+
+func (x *Ref) GetKeepComplete() bool {
+	if x != nil {
+		return x.KeepComplete
+	}
+	return false
 }
 
 // Create adds a file, or returns the existing file with the same idempotency key. The file id must be new.
@@ -171,7 +180,9 @@ type Append struct {
 	// If set, the file is rejected with this reason.
 	Refusal string `protobuf:"bytes,8,opt,name=refusal,proto3" json:"refusal,omitempty"`
 	// Set if this append completes the file.
-	Ending        *Ending `protobuf:"bytes,9,opt,name=ending,proto3" json:"ending,omitempty"`
+	Ending *Ending `protobuf:"bytes,9,opt,name=ending,proto3" json:"ending,omitempty"`
+	// The fencing token of the request that appends. See File.writer.
+	Writer        uint64 `protobuf:"varint,10,opt,name=writer,proto3" json:"writer,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -269,6 +280,67 @@ func (x *Append) GetEnding() *Ending {
 	return nil
 }
 
+func (x *Append) GetWriter() uint64 {
+	if x != nil {
+		return x.Writer
+	}
+	return 0
+}
+
+// TakeOver fences off the requests that are writing to an upload. Its result is an Appended.
+type TakeOver struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	File  []byte                 `protobuf:"bytes,1,opt,name=file,proto3" json:"file,omitempty"`
+	// If set, the command has no effect unless the upload is at this offset.
+	Offset        *int64 `protobuf:"varint,2,opt,name=offset,proto3,oneof" json:"offset,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *TakeOver) Reset() {
+	*x = TakeOver{}
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *TakeOver) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*TakeOver) ProtoMessage() {}
+
+func (x *TakeOver) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use TakeOver.ProtoReflect.Descriptor instead.
+func (*TakeOver) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *TakeOver) GetFile() []byte {
+	if x != nil {
+		return x.File
+	}
+	return nil
+}
+
+func (x *TakeOver) GetOffset() int64 {
+	if x != nil && x.Offset != nil {
+		return *x.Offset
+	}
+	return 0
+}
+
 // Ending describes what to do when an upload completes.
 type Ending struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -285,7 +357,7 @@ type Ending struct {
 
 func (x *Ending) Reset() {
 	*x = Ending{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[3]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -297,7 +369,7 @@ func (x *Ending) String() string {
 func (*Ending) ProtoMessage() {}
 
 func (x *Ending) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[3]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -310,7 +382,7 @@ func (x *Ending) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ending.ProtoReflect.Descriptor instead.
 func (*Ending) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{3}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Ending) GetSha256() []byte {
@@ -355,7 +427,7 @@ type Appended struct {
 
 func (x *Appended) Reset() {
 	*x = Appended{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[4]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -367,7 +439,7 @@ func (x *Appended) String() string {
 func (*Appended) ProtoMessage() {}
 
 func (x *Appended) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[4]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -380,7 +452,7 @@ func (x *Appended) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Appended.ProtoReflect.Descriptor instead.
 func (*Appended) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{4}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Appended) GetFile() *File {
@@ -411,7 +483,7 @@ type Update struct {
 
 func (x *Update) Reset() {
 	*x = Update{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[5]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +495,7 @@ func (x *Update) String() string {
 func (*Update) ProtoMessage() {}
 
 func (x *Update) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[5]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +508,7 @@ func (x *Update) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Update.ProtoReflect.Descriptor instead.
 func (*Update) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{5}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Update) GetRef() *Ref {
@@ -481,7 +553,7 @@ type Report struct {
 
 func (x *Report) Reset() {
 	*x = Report{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[6]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -493,7 +565,7 @@ func (x *Report) String() string {
 func (*Report) ProtoMessage() {}
 
 func (x *Report) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[6]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -506,7 +578,7 @@ func (x *Report) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Report.ProtoReflect.Descriptor instead.
 func (*Report) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{6}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Report) GetRef() *Ref {
@@ -556,7 +628,7 @@ type Rerun struct {
 
 func (x *Rerun) Reset() {
 	*x = Rerun{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +640,7 @@ func (x *Rerun) String() string {
 func (*Rerun) ProtoMessage() {}
 
 func (x *Rerun) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[7]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +653,7 @@ func (x *Rerun) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Rerun.ProtoReflect.Descriptor instead.
 func (*Rerun) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{7}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Rerun) GetRef() *Ref {
@@ -610,7 +682,7 @@ type AddShare struct {
 
 func (x *AddShare) Reset() {
 	*x = AddShare{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -622,7 +694,7 @@ func (x *AddShare) String() string {
 func (*AddShare) ProtoMessage() {}
 
 func (x *AddShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[8]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -635,7 +707,7 @@ func (x *AddShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddShare.ProtoReflect.Descriptor instead.
 func (*AddShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *AddShare) GetRef() *Ref {
@@ -680,7 +752,7 @@ type ShareRef struct {
 
 func (x *ShareRef) Reset() {
 	*x = ShareRef{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -692,7 +764,7 @@ func (x *ShareRef) String() string {
 func (*ShareRef) ProtoMessage() {}
 
 func (x *ShareRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[9]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -705,7 +777,7 @@ func (x *ShareRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ShareRef.ProtoReflect.Descriptor instead.
 func (*ShareRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *ShareRef) GetRef() *Ref {
@@ -751,7 +823,7 @@ type Checked struct {
 
 func (x *Checked) Reset() {
 	*x = Checked{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -763,7 +835,7 @@ func (x *Checked) String() string {
 func (*Checked) ProtoMessage() {}
 
 func (x *Checked) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -776,7 +848,7 @@ func (x *Checked) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Checked.ProtoReflect.Descriptor instead.
 func (*Checked) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Checked) GetFile() []byte {
@@ -817,7 +889,7 @@ type PageRef struct {
 
 func (x *PageRef) Reset() {
 	*x = PageRef{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -829,7 +901,7 @@ func (x *PageRef) String() string {
 func (*PageRef) ProtoMessage() {}
 
 func (x *PageRef) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -842,7 +914,7 @@ func (x *PageRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PageRef.ProtoReflect.Descriptor instead.
 func (*PageRef) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *PageRef) GetFile() []byte {
@@ -880,7 +952,7 @@ type Search struct {
 
 func (x *Search) Reset() {
 	*x = Search{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -892,7 +964,7 @@ func (x *Search) String() string {
 func (*Search) ProtoMessage() {}
 
 func (x *Search) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -905,7 +977,7 @@ func (x *Search) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Search.ProtoReflect.Descriptor instead.
 func (*Search) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Search) GetSpace() string {
@@ -982,7 +1054,7 @@ type Found struct {
 
 func (x *Found) Reset() {
 	*x = Found{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -994,7 +1066,7 @@ func (x *Found) String() string {
 func (*Found) ProtoMessage() {}
 
 func (x *Found) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1007,7 +1079,7 @@ func (x *Found) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Found.ProtoReflect.Descriptor instead.
 func (*Found) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Found) GetFiles() []*File {
@@ -1035,7 +1107,7 @@ type ReadUsage struct {
 
 func (x *ReadUsage) Reset() {
 	*x = ReadUsage{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1047,7 +1119,7 @@ func (x *ReadUsage) String() string {
 func (*ReadUsage) ProtoMessage() {}
 
 func (x *ReadUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[14]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1060,7 +1132,7 @@ func (x *ReadUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ReadUsage.ProtoReflect.Descriptor instead.
 func (*ReadUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *ReadUsage) GetSpace() string {
@@ -1089,7 +1161,7 @@ type Totals struct {
 
 func (x *Totals) Reset() {
 	*x = Totals{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1101,7 +1173,7 @@ func (x *Totals) String() string {
 func (*Totals) ProtoMessage() {}
 
 func (x *Totals) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[15]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1114,7 +1186,7 @@ func (x *Totals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Totals.ProtoReflect.Descriptor instead.
 func (*Totals) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *Totals) GetUsage() *Usage {
@@ -1148,7 +1220,7 @@ type Ids struct {
 
 func (x *Ids) Reset() {
 	*x = Ids{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1160,7 +1232,7 @@ func (x *Ids) String() string {
 func (*Ids) ProtoMessage() {}
 
 func (x *Ids) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1173,7 +1245,7 @@ func (x *Ids) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ids.ProtoReflect.Descriptor instead.
 func (*Ids) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Ids) GetIds() [][]byte {
@@ -1187,16 +1259,17 @@ var File_holdfast_filestate_v1_ops_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\n" +
-	"\x1fholdfast/filestate/v1/ops.proto\x12\x15holdfast.filestate.v1\x1a holdfast/filestate/v1/rows.proto\"E\n" +
+	"\x1fholdfast/filestate/v1/ops.proto\x12\x15holdfast.filestate.v1\x1a holdfast/filestate/v1/rows.proto\"j\n" +
 	"\x03Ref\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
 	"\x06spaces\x18\x02 \x03(\tR\x06spaces\x12\x12\n" +
-	"\x04user\x18\x03 \x01(\tR\x04user\"\xa8\x01\n" +
+	"\x04user\x18\x03 \x01(\tR\x04user\x12#\n" +
+	"\rkeep_complete\x18\x04 \x01(\bR\fkeepComplete\"\xa8\x01\n" +
 	"\x06Create\x12/\n" +
 	"\x04file\x18\x01 \x01(\v2\x1b.holdfast.filestate.v1.FileR\x04file\x12\x1a\n" +
 	"\bpartials\x18\x02 \x03(\fR\bpartials\x125\n" +
 	"\x06ending\x18\x03 \x01(\v2\x1d.holdfast.filestate.v1.EndingR\x06ending\x12\x1a\n" +
-	"\breplaces\x18\x04 \x01(\fR\breplaces\"\xb4\x02\n" +
+	"\breplaces\x18\x04 \x01(\fR\breplaces\"\xcc\x02\n" +
 	"\x06Append\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
 	"\x06offset\x18\x02 \x01(\x03R\x06offset\x12/\n" +
@@ -1207,8 +1280,14 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x04head\x18\x06 \x01(\fR\x04head\x12!\n" +
 	"\fcontent_type\x18\a \x01(\tR\vcontentType\x12\x18\n" +
 	"\arefusal\x18\b \x01(\tR\arefusal\x125\n" +
-	"\x06ending\x18\t \x01(\v2\x1d.holdfast.filestate.v1.EndingR\x06endingB\t\n" +
-	"\a_length\"\x8b\x01\n" +
+	"\x06ending\x18\t \x01(\v2\x1d.holdfast.filestate.v1.EndingR\x06ending\x12\x16\n" +
+	"\x06writer\x18\n" +
+	" \x01(\x04R\x06writerB\t\n" +
+	"\a_length\"F\n" +
+	"\bTakeOver\x12\x12\n" +
+	"\x04file\x18\x01 \x01(\fR\x04file\x12\x1b\n" +
+	"\x06offset\x18\x02 \x01(\x03H\x00R\x06offset\x88\x01\x01B\t\n" +
+	"\a_offset\"\x8b\x01\n" +
 	"\x06Ending\x12\x16\n" +
 	"\x06sha256\x18\x01 \x01(\fR\x06sha256\x121\n" +
 	"\x05steps\x18\x02 \x03(\v2\x1b.holdfast.filestate.v1.StepR\x05steps\x12\x1a\n" +
@@ -1284,50 +1363,51 @@ func file_holdfast_filestate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_filestate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 17)
+var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
 var file_holdfast_filestate_v1_ops_proto_goTypes = []any{
 	(*Ref)(nil),       // 0: holdfast.filestate.v1.Ref
 	(*Create)(nil),    // 1: holdfast.filestate.v1.Create
 	(*Append)(nil),    // 2: holdfast.filestate.v1.Append
-	(*Ending)(nil),    // 3: holdfast.filestate.v1.Ending
-	(*Appended)(nil),  // 4: holdfast.filestate.v1.Appended
-	(*Update)(nil),    // 5: holdfast.filestate.v1.Update
-	(*Report)(nil),    // 6: holdfast.filestate.v1.Report
-	(*Rerun)(nil),     // 7: holdfast.filestate.v1.Rerun
-	(*AddShare)(nil),  // 8: holdfast.filestate.v1.AddShare
-	(*ShareRef)(nil),  // 9: holdfast.filestate.v1.ShareRef
-	(*Checked)(nil),   // 10: holdfast.filestate.v1.Checked
-	(*PageRef)(nil),   // 11: holdfast.filestate.v1.PageRef
-	(*Search)(nil),    // 12: holdfast.filestate.v1.Search
-	(*Found)(nil),     // 13: holdfast.filestate.v1.Found
-	(*ReadUsage)(nil), // 14: holdfast.filestate.v1.ReadUsage
-	(*Totals)(nil),    // 15: holdfast.filestate.v1.Totals
-	(*Ids)(nil),       // 16: holdfast.filestate.v1.Ids
-	(*File)(nil),      // 17: holdfast.filestate.v1.File
-	(*Part)(nil),      // 18: holdfast.filestate.v1.Part
-	(*Step)(nil),      // 19: holdfast.filestate.v1.Step
-	(*Usage)(nil),     // 20: holdfast.filestate.v1.Usage
-	(*Day)(nil),       // 21: holdfast.filestate.v1.Day
+	(*TakeOver)(nil),  // 3: holdfast.filestate.v1.TakeOver
+	(*Ending)(nil),    // 4: holdfast.filestate.v1.Ending
+	(*Appended)(nil),  // 5: holdfast.filestate.v1.Appended
+	(*Update)(nil),    // 6: holdfast.filestate.v1.Update
+	(*Report)(nil),    // 7: holdfast.filestate.v1.Report
+	(*Rerun)(nil),     // 8: holdfast.filestate.v1.Rerun
+	(*AddShare)(nil),  // 9: holdfast.filestate.v1.AddShare
+	(*ShareRef)(nil),  // 10: holdfast.filestate.v1.ShareRef
+	(*Checked)(nil),   // 11: holdfast.filestate.v1.Checked
+	(*PageRef)(nil),   // 12: holdfast.filestate.v1.PageRef
+	(*Search)(nil),    // 13: holdfast.filestate.v1.Search
+	(*Found)(nil),     // 14: holdfast.filestate.v1.Found
+	(*ReadUsage)(nil), // 15: holdfast.filestate.v1.ReadUsage
+	(*Totals)(nil),    // 16: holdfast.filestate.v1.Totals
+	(*Ids)(nil),       // 17: holdfast.filestate.v1.Ids
+	(*File)(nil),      // 18: holdfast.filestate.v1.File
+	(*Part)(nil),      // 19: holdfast.filestate.v1.Part
+	(*Step)(nil),      // 20: holdfast.filestate.v1.Step
+	(*Usage)(nil),     // 21: holdfast.filestate.v1.Usage
+	(*Day)(nil),       // 22: holdfast.filestate.v1.Day
 }
 var file_holdfast_filestate_v1_ops_proto_depIdxs = []int32{
-	17, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
-	3,  // 1: holdfast.filestate.v1.Create.ending:type_name -> holdfast.filestate.v1.Ending
-	18, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
-	3,  // 3: holdfast.filestate.v1.Append.ending:type_name -> holdfast.filestate.v1.Ending
-	19, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
-	17, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
+	18, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
+	4,  // 1: holdfast.filestate.v1.Create.ending:type_name -> holdfast.filestate.v1.Ending
+	19, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
+	4,  // 3: holdfast.filestate.v1.Append.ending:type_name -> holdfast.filestate.v1.Ending
+	20, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
+	18, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
 	0,  // 6: holdfast.filestate.v1.Update.ref:type_name -> holdfast.filestate.v1.Ref
-	17, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
+	18, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
 	0,  // 8: holdfast.filestate.v1.Report.ref:type_name -> holdfast.filestate.v1.Ref
-	19, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
+	20, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
 	0,  // 10: holdfast.filestate.v1.Rerun.ref:type_name -> holdfast.filestate.v1.Ref
-	19, // 11: holdfast.filestate.v1.Rerun.step:type_name -> holdfast.filestate.v1.Step
+	20, // 11: holdfast.filestate.v1.Rerun.step:type_name -> holdfast.filestate.v1.Step
 	0,  // 12: holdfast.filestate.v1.AddShare.ref:type_name -> holdfast.filestate.v1.Ref
 	0,  // 13: holdfast.filestate.v1.ShareRef.ref:type_name -> holdfast.filestate.v1.Ref
-	19, // 14: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
-	17, // 15: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
-	20, // 16: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
-	21, // 17: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
+	20, // 14: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
+	18, // 15: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
+	21, // 16: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
+	22, // 17: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
 	18, // [18:18] is the sub-list for method output_type
 	18, // [18:18] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
@@ -1342,13 +1422,14 @@ func file_holdfast_filestate_v1_ops_proto_init() {
 	}
 	file_holdfast_filestate_v1_rows_proto_init()
 	file_holdfast_filestate_v1_ops_proto_msgTypes[2].OneofWrappers = []any{}
+	file_holdfast_filestate_v1_ops_proto_msgTypes[3].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_ops_proto_rawDesc), len(file_holdfast_filestate_v1_ops_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   17,
+			NumMessages:   18,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -199,6 +199,8 @@ type File struct {
 	Size     int64 `protobuf:"varint,13,opt,name=size,proto3" json:"size,omitempty"`
 	Deferred bool  `protobuf:"varint,14,opt,name=deferred,proto3" json:"deferred,omitempty"`
 	Offset   int64 `protobuf:"varint,15,opt,name=offset,proto3" json:"offset,omitempty"`
+	// The fencing token that an append must carry. Each TakeOver increments it.
+	Writer uint64 `protobuf:"varint,55,opt,name=writer,proto3" json:"writer,omitempty"`
 	// The maximum size that the file may reach.
 	MaxSize  int64      `protobuf:"varint,16,opt,name=max_size,json=maxSize,proto3" json:"max_size,omitempty"`
 	Segments []*Segment `protobuf:"bytes,17,rep,name=segments,proto3" json:"segments,omitempty"`
@@ -242,7 +244,7 @@ type File struct {
 	// Whether to send a webhook event when the file becomes ready.
 	Announce bool `protobuf:"varint,41,opt,name=announce,proto3" json:"announce,omitempty"`
 	// key is derived from the idempotency key of the create request, and is in the file's slot. fingerprint is a hash of the request's
-	// name, metadata and digest.
+	// name, metadata and digest. Older nodes set it only with a key.
 	Key         []byte `protobuf:"bytes,42,opt,name=key,proto3" json:"key,omitempty"`
 	Fingerprint []byte `protobuf:"bytes,43,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// No client can resume its upload.
@@ -384,6 +386,13 @@ func (x *File) GetDeferred() bool {
 func (x *File) GetOffset() int64 {
 	if x != nil {
 		return x.Offset
+	}
+	return 0
+}
+
+func (x *File) GetWriter() uint64 {
+	if x != nil {
+		return x.Writer
 	}
 	return 0
 }
@@ -1437,7 +1446,7 @@ var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xd4\v\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xec\v\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1454,7 +1463,8 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x05words\x18\f \x03(\tR\x05words\x12\x12\n" +
 	"\x04size\x18\r \x01(\x03R\x04size\x12\x1a\n" +
 	"\bdeferred\x18\x0e \x01(\bR\bdeferred\x12\x16\n" +
-	"\x06offset\x18\x0f \x01(\x03R\x06offset\x12\x19\n" +
+	"\x06offset\x18\x0f \x01(\x03R\x06offset\x12\x16\n" +
+	"\x06writer\x187 \x01(\x04R\x06writer\x12\x19\n" +
 	"\bmax_size\x18\x10 \x01(\x03R\amaxSize\x12:\n" +
 	"\bsegments\x18\x11 \x03(\v2\x1e.holdfast.filestate.v1.SegmentR\bsegments\x12\x1d\n" +
 	"\n" +

@@ -48,6 +48,13 @@ func (m *File) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if m.Writer != 0 {
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.Writer))
+		i--
+		dAtA[i] = 0x3
+		i--
+		dAtA[i] = 0xb8
+	}
 	if m.NoticeCount != 0 {
 		i = protohelpers.EncodeVarint(dAtA, i, uint64(m.NoticeCount))
 		i--
@@ -1368,6 +1375,9 @@ func (m *File) SizeVT() (n int) {
 	}
 	if m.NoticeCount != 0 {
 		n += 2 + protohelpers.SizeOfVarint(uint64(m.NoticeCount))
+	}
+	if m.Writer != 0 {
+		n += 2 + protohelpers.SizeOfVarint(uint64(m.Writer))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -2922,6 +2932,25 @@ func (m *File) UnmarshalVT(dAtA []byte) error {
 				b := dAtA[iNdEx]
 				iNdEx++
 				m.NoticeCount |= uint32(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+		case 55:
+			if wireType != 0 {
+				return fmt.Errorf("proto: wrong wireType = %d for field Writer", wireType)
+			}
+			m.Writer = 0
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				m.Writer |= uint64(b&0x7F) << shift
 				if b < 0x80 {
 					break
 				}

@@ -46,8 +46,7 @@ func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
 	return s.create(ctx, req)
 }
 
-// assignID assigns the id of a new file. If the file has an idempotency key, it also sets the fingerprint with which a retry is
-// compared to the original request.
+// assignID assigns the id of a new file, and the fingerprint with which a retry is compared to the original request.
 func assignID(f *state.File) {
 	slot := uint16(rand.Uint32())
 	switch {
@@ -65,11 +64,18 @@ func assignID(f *state.File) {
 	f.Id = blobs.NewID(slot)
 	if f.Key != nil {
 		binary.BigEndian.PutUint16(f.Key, slot)
-		request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256, Parent: f.Parent}
-		encoded, _ := request.MarshalVT() // fails only if the message is modified concurrently
-		f.Fingerprint = new(sha256.Sum256(encoded))[:machine.IDSize]
 	}
+	f.Fingerprint = fingerprintOf(f)
 }
+
+func fingerprintOf(f *state.File) []byte {
+	request := &state.File{Name: f.Name, Metadata: f.Metadata, ExpectedSha256: f.ExpectedSha256, Parent: f.Parent}
+	encoded, _ := request.MarshalVT() // fails only if the message is modified concurrently
+	return new(sha256.Sum256(encoded))[:machine.IDSize]
+}
+
+// HasOriginalMetadata reports whether a file is known to have the name and metadata that its uploader has sent.
+func HasOriginalMetadata(f *state.File) bool { return bytes.Equal(f.Fingerprint, fingerprintOf(f)) }
 
 // findByKey returns the existing upload with the new file's idempotency key, or nil.
 func (s *Store) findByKey(ctx context.Context, f *state.File) (*Upload, error) {
@@ -116,7 +122,7 @@ var (
 )
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must
-// be set, so that a retry returns the same file.
+// be set, so that a retry returns the same file. If the file is rejected for its size or type, Join deletes the partial uploads.
 func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File) (*Upload, error) {
 	req := &state.Create{File: f}
 	var head []byte
@@ -135,11 +141,15 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
 		return nil, serve.Invalidf("a partial upload can be joined only once")
 	}
-	if err := s.checkSize(f, f.Size); err != nil {
-		return nil, err
-	}
 
-	if err := s.prepareCompleteFile(req, head[:min(len(head), headSize)], nil); err != nil {
+	err := s.checkSize(f, f.Size)
+	if err == nil {
+		err = s.prepareCompleteFile(req, head[:min(len(head), headSize)], nil)
+	}
+	if err != nil {
+		for _, p := range partials {
+			_ = s.Resume(p).Delete(ctx) // best effort: on failure, the partial upload expires
+		}
 		return nil, err
 	}
 	return s.create(ctx, req)
@@ -174,6 +184,6 @@ func (s *Store) create(ctx context.Context, req *state.Create) (*Upload, error) 
 	}
 
 	s.uploads.WithLabelValues(eventStarted).Inc()
-	u := s.Resume(f)
+	u := &Upload{store: s, File: f, isNew: true}
 	return u, u.recordOutcome()
 }

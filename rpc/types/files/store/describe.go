@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"encoding/hex"
 	"maps"
-	"net/http"
 	"slices"
 	"strings"
 	"unicode"
@@ -88,14 +87,4 @@ func ParseMetadata(c *check.Fields, metadata map[string]string) (entries []*stat
 
 	c.AtMost("metadata", size, maxMetadata, "bytes")
 	return entries
-}
-
-// CheckHeaders rejects checksum, range and encoding headers, which an upload would otherwise silently ignore.
-func CheckHeaders(h http.Header) error {
-	for _, name := range []string{"Upload-Checksum", "Content-Digest", "Repr-Digest", "Content-MD5", "Content-Range", "Content-Encoding"} {
-		if h.Get(name) != "" {
-			return serve.Invalidf("the header %s is not supported: send the plain bytes, and give the sha256 of the whole file", name)
-		}
-	}
-	return nil
 }

@@ -30,12 +30,8 @@ const (
 	bufferWaitTimeout = 30 * time.Second
 )
 
-// Write appends body to the upload, and returns the number of bytes stored. If reading the body fails, the bytes received so far are
-// still stored.
-func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
-	ctx, cancel := u.store.detach(ctx)
-	defer cancel()
-
+// writeParts splits body into parts and appends them. It returns the number of bytes appended, also if reading the body fails.
+func (u *Upload) writeParts(ctx context.Context, body io.Reader) (int64, error) {
 	reservation := budget.FromContext(ctx)
 	if err := reservation.Reserve(ctx, readSize); err != nil {
 		return 0, err
@@ -48,6 +44,10 @@ func (u *Upload) Write(ctx context.Context, body io.Reader) (int64, error) {
 	if serve.IsPublic(ctx) {
 		p.buffers = u.store.publicBuffers
 	}
+
+	id := string(u.File.Id)
+	u.store.writers.Store(id, p)
+	defer u.store.writers.CompareAndDelete(id, p)
 
 	for {
 		n, readErr := body.Read(chunk)

@@ -6,6 +6,7 @@ import (
 	"context"
 	"fmt"
 	"net/http"
+	"sync"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"google.golang.org/protobuf/proto"
@@ -31,6 +32,8 @@ type Store struct {
 	quotas    quota.Tracker
 
 	apiKeyBuffers, publicBuffers bufferLimits
+	// writers maps a file id, as a string, to the *partWriter of the latest request on this node that is writing to the file.
+	writers sync.Map
 
 	// closeCtx is cancelled when the node closes, which ends the writes that are still running after their clients disconnected.
 	closeCtx context.Context

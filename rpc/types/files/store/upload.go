@@ -32,10 +32,15 @@ type Upload struct {
 	store *Store
 	// File is the file's row as of this request's most recent command.
 	File *state.File
+
+	// isNew is set if this request has created the upload, so that there is no earlier writer.
+	isNew bool
+	// staging is not nil while appends are held back until a checksum is verified.
+	staging *staging
 }
 
 // Resume returns the upload of a stored file.
-func (s *Store) Resume(f *state.File) *Upload { return &Upload{s, f} }
+func (s *Store) Resume(f *state.File) *Upload { return &Upload{store: s, File: f} }
 
 func (s *Store) checkSize(f *state.File, size int64) error {
 	if size < 0 {
@@ -153,8 +158,8 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	if err != nil {
 		return err
 	}
-	if req.Refusal != "" {
-		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Refusal: req.Refusal})
+	if req.Refusal != "" && u.staging == nil { // unverified bytes must not reject the file
+		return u.propose(ctx, &state.Append{File: f.Id, Offset: f.Offset, Writer: f.Writer, Refusal: req.Refusal})
 	}
 
 	settings := s.spaces.Of(f.Space)
@@ -162,13 +167,21 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	if err != nil {
 		return err
 	}
-	defer done()
+	if u.staging == nil {
+		defer done()
+	} else {
+		u.staging.releases = append(u.staging.releases, done)
+	}
 
 	if req.Length = length; len(data) > 0 {
 		req.Part = &state.Part{Size: int64(len(data))}
 		if req.Part.Blob, err = s.blobs.Put(ctx, records.SlotOf(f.Id), data, settings.GetStorageClass()); err != nil {
 			return err
 		}
+	}
+
+	if u.staging != nil {
+		return u.stage(ctx, req)
 	}
 	return u.propose(ctx, req)
 }
@@ -182,7 +195,7 @@ func (u *Upload) buildAppend(data []byte, isLast bool) (*state.Append, error) {
 	}
 
 	h.Write(data)
-	req := &state.Append{File: f.Id, Offset: f.Offset, ContentType: f.ContentType}
+	req := &state.Append{File: f.Id, Offset: f.Offset, Writer: f.Writer, ContentType: f.ContentType}
 	if req.HashState, err = h.(encoding.BinaryMarshaler).MarshalBinary(); err != nil {
 		return nil, err
 	}

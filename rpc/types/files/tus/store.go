@@ -2,11 +2,13 @@ package tus
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/hex"
 	"io"
 	"maps"
 	"net/http"
+	"strconv"
 	"strings"
 
 	tusd "github.com/tus/tusd/v2/pkg/handler"
@@ -16,6 +18,7 @@ import (
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
+	"github.com/holdfastdb/holdfast/rpc/security/ticket"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/types/files/secret"
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
@@ -34,6 +37,12 @@ func (s dataStore) NewUpload(ctx context.Context, info tusd.FileInfo) (tusd.Uplo
 	d := store.Description{Name: info.MetaData[keyName], SHA256: info.MetaData[keyDigest], Owner: req.owner, Metadata: info.MetaData}
 	delete(d.Metadata, keyName)
 	delete(d.Metadata, keyDigest)
+	for key, value := range d.Metadata {
+		d.Metadata[key] = encodeValue(value)
+	}
+	if !info.IsPartial {
+		d.SHA256 = cmp.Or(d.SHA256, req.body.FileSHA256)
+	}
 
 	f, err := store.NewFile(req.space, req.holder(), d)
 	if err != nil {
@@ -152,7 +161,16 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, req.toTusError(err)
 	}
 
-	// An upload URL cannot be revoked, so it must expire. Otherwise it could delete the file at any time.
+	// Outside a create request, the upload URL is the credential. In a create request, the token identifies a partial upload to join.
+	stored := s.store.Resume(f)
+	if req.space != nil {
+		req.partials[token] = f
+	} else if err := s.resume(req, stored); err != nil {
+		return nil, toTusError(err)
+	}
+	f = stored.File
+
+	// An upload URL cannot be revoked, so it must expire. Otherwise it would reveal the file's name forever.
 	if f.Phase == state.Phase_FINISHED && s.signer.Now().UnixMilli() > f.FinishedAt+machine.UploadLifetime {
 		return nil, tusd.ErrNotFound
 	}
@@ -160,16 +178,60 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
-	// Outside a create request, the upload URL is the credential. In a create request, the token identifies a partial upload to join.
-	if req.space == nil {
-		if err := serve.Trust(req.ctx, secret.UploadURLPrincipal(f.Space, f.Owner)); err != nil {
-			return nil, toTusError(err)
-		}
-		req.setFileHeaders(f)
-	} else {
-		req.partials[token] = f
+	// A client that remembers a joined partial upload must start again, because it cannot be joined into another file.
+	if req.method == http.MethodHead && f.Kind == state.Kind_PARTIAL && f.Joined {
+		return nil, tusd.ErrNotFound
 	}
-	return &upload{server: s.Server, stored: s.store.Resume(f)}, nil
+	return &upload{server: s.Server, stored: stored}, nil
+}
+
+// resume admits a request to an upload URL. A HEAD or PATCH request takes over from earlier requests.
+func (s dataStore) resume(req *request, u *store.Upload) error {
+	if err := serve.Trust(req.ctx, secret.UploadURLPrincipal(u.File.Space, u.File.Owner)); err != nil {
+		return err
+	}
+	if err := s.checkTicket(req, u.File); err != nil {
+		return err
+	}
+
+	var err error
+	switch req.method {
+	case http.MethodHead:
+		err = u.TakeOver(req.ctx)
+	case http.MethodPatch:
+		offset, _ := strconv.ParseInt(req.header.Get("Upload-Offset"), 10, 64) // tusd has validated it
+		err = u.TakeOverAt(req.ctx, offset)
+	}
+
+	// tusd rejects a second Upload-Length, but the retry of an interrupted request repeats it.
+	if !u.File.Deferred && req.header.Get("Upload-Length") == strconv.FormatInt(u.File.Size, 10) {
+		req.header.Del("Upload-Length")
+	}
+
+	req.setFileHeaders(u.File)
+	return err
+}
+
+// checkTicket rejects a request with the ticket of another user or space. Clients remember upload URLs by file name, so the next
+// user of a browser would otherwise resume someone else's upload.
+func (s dataStore) checkTicket(req *request, f *state.File) error {
+	_, token, _ := strings.Cut(req.header.Get("Authorization"), " ")
+	if !strings.HasPrefix(token, ticket.Prefix) {
+		return nil
+	}
+
+	p, err := s.spaces.Redeem(req.ctx, token)
+	if serve.KindOf(err) == serve.Unauthenticated { // an upload may outlast its ticket
+		return nil
+	}
+	if err != nil {
+		return err
+	}
+
+	if secret.HolderOf(p).User != f.Owner || !p.May(access.Read, secret.Area, f.Space) {
+		return serve.Errorf(serve.PermissionDenied, "the upload belongs to another user or space than the ticket: create a new upload")
+	}
+	return nil
 }
 
 // AsTerminatableUpload implements tusd.TerminaterDataStore.
@@ -206,11 +268,12 @@ func (u *upload) GetInfo(context.Context) (tusd.FileInfo, error) {
 		info.Offset = 0
 	}
 
-	for _, entry := range f.Metadata {
-		// An update may have added keys that are invalid in the header. The metadata of a complete file may also contain values that
-		// the uploader must not see.
-		if !strings.ContainsAny(entry.Key, " ,") && !machine.IsComplete(f) {
-			info.MetaData[entry.Key] = entry.Value
+	// After the upload, the application may add metadata that the uploader must not see.
+	if !machine.IsComplete(f) || store.HasOriginalMetadata(f) {
+		for _, entry := range f.Metadata {
+			if !strings.ContainsAny(entry.Key, " ,") { // an update may have added keys that are invalid in the header
+				info.MetaData[entry.Key] = decodeValue(entry.Value)
+			}
 		}
 	}
 
@@ -236,6 +299,9 @@ func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64
 	var skipped int64
 	if u.isCreation {
 		u.isCreation = false
+		if err := u.stored.TakeOver(req.ctx); err != nil {
+			return 0, toTusError(err)
+		}
 		skipped = u.stored.File.Offset
 
 		// The body may be only the first chunk of an upload that has advanced since. The client continues at the returned offset.
@@ -244,7 +310,7 @@ func (u *upload) WriteChunk(ctx context.Context, _ int64, body io.Reader) (int64
 		}
 	}
 
-	n, err := u.stored.Write(req.ctx, body)
+	n, err := u.stored.Write(req.ctx, body, req.body)
 	req.setFileHeaders(u.stored.File)
 	return skipped + n, toTusError(err)
 }
@@ -254,20 +320,11 @@ func (u *upload) DeclareLength(ctx context.Context, length int64) error {
 	return toTusError(u.stored.DeclareLength(requestOf(ctx).ctx, length))
 }
 
-// Terminate implements tusd.TerminatableUpload.
+// Terminate implements tusd.TerminatableUpload. It keeps a complete file, because clients also terminate an upload to tidy up after
+// its success.
 func (u *upload) Terminate(ctx context.Context) error {
 	req := requestOf(ctx)
-	f := u.stored.File
-	if !machine.IsComplete(f) {
-		return req.toTusError(u.stored.Delete(req.ctx))
-	}
-
-	// Delete through the API, so that the deletion appears in the audit log.
-	principal := &access.Principal{Name: "ticket:upload", Grants: []access.Grant{{Role: access.Write, Area: secret.Area, Pattern: f.Space}}}
-	ctx, cancel := context.WithTimeout(req.ctx, serve.RequestTimeout)
-	defer cancel()
-	_, err := u.server.table.CallAs(ctx, principal, pb.Files_DeleteFile_FullMethodName, &pb.FileRequest{FileId: idText(f)})
-	return req.toTusError(err)
+	return req.toTusError(u.stored.Abandon(req.ctx))
 }
 
 // ConcatUploads implements tusd.ConcatableUpload. It does nothing, because NewUpload has already joined the uploads.

@@ -1,5 +1,5 @@
 // Package tus serves the tus protocol for resumable uploads, using tusd's handler. It needs no tusd.Locker, because the shard
-// rejects an append whose offset does not match.
+// rejects an append whose offset or fencing token does not match.
 package tus
 
 import (
@@ -33,11 +33,17 @@ type Server struct {
 	store   *store.Store
 	spaces  *space.Set
 	signer  *secret.Signer
+	// baseURL is the value of --public-url. If it is empty, upload URLs have the host of the request.
+	baseURL string
 }
 
 // New returns a server.
-func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secret.Signer) (*Server, error) {
-	s := &Server{table: table, store: files, spaces: spaces, signer: signer}
+func New(env serve.Env, files *store.Store, spaces *space.Set, signer *secret.Signer) (*Server, error) {
+	s := &Server{table: env.Table, store: files, spaces: spaces, signer: signer}
+	if env.Web.PublicURLGiven {
+		s.baseURL = env.Web.PublicURL
+	}
+
 	composer := tusd.NewStoreComposer()
 	composer.UseCore(dataStore{s})
 	composer.UseTerminater(dataStore{s})
@@ -60,8 +66,11 @@ func New(table *serve.Table, files *store.Store, spaces *space.Set, signer *secr
 
 // request carries per-request state through tusd to dataStore, in the context.
 type request struct {
-	ctx        context.Context
-	respHeader http.Header
+	ctx    context.Context
+	method string // after X-HTTP-Method-Override
+	body   *store.Body
+	// header is the copy of the request's header that tusd reads.
+	header, respHeader http.Header
 	// lookups is the number of GetUpload calls in this request.
 	lookups int
 	// isKeyedDelete is set for a DELETE request with an idempotency key.
@@ -138,23 +147,36 @@ func (s *Server) Continue(w http.ResponseWriter, r *http.Request) error {
 		return serve.Errorf(serve.PermissionDenied, "the URL of the upload is incomplete, or was changed")
 	}
 
-	isDelete := r.Method == http.MethodDelete || (r.Method == http.MethodPost && r.Header.Get("X-HTTP-Method-Override") == http.MethodDelete)
+	isDelete := methodOf(r) == http.MethodDelete
 	return s.serve(w, r, token, &request{isKeyedDelete: isDelete && r.Header.Get(options.HeaderKey) != ""})
 }
 
 func (s *Server) serve(w http.ResponseWriter, r *http.Request, path string, req *request) error {
-	if err := store.CheckHeaders(r.Header); err != nil {
+	if violation := checkProtocol(r); violation != nil {
+		w.Header().Set("Tus-Resumable", version)
+		w.Header().Set("Tus-Version", version)
+		http.Error(w, violation.Error(), violation.HTTPResponse.StatusCode)
+		return nil
+	}
+
+	var err error
+	if req.body, err = store.NewBody(r); err != nil {
 		return err
 	}
 
-	req.ctx, req.respHeader = r.Context(), w.Header()
+	req.ctx = r.Context()
 	ctx, cancel := context.WithCancel(context.WithValue(r.Context(), requestKey{}, req))
 	defer cancel() // stops tusd's goroutines
 
 	r = r.Clone(ctx)
 	r.URL.Path = "/" + path
-	r.Body = body{r.Body}
-	s.handler.ServeHTTP(responseWriter{w, r.Method}, r)
+	r.Body = body{req.body}
+	keepFirstProxy(r.Header)
+
+	req.method = methodOf(r)
+	req.header = r.Header
+	req.respHeader = w.Header()
+	s.handler.ServeHTTP(responseWriter{ResponseWriter: w, method: r.Method, baseURL: s.baseURL}, r)
 	return nil
 }
 
@@ -168,25 +190,6 @@ func (b body) Read(p []byte) (int, error) {
 		err = toTusError(serve.Errorf(serve.Unavailable, "the body has ended early: %v", err))
 	}
 	return n, err
-}
-
-// responseWriter adjusts tusd's response headers. It also hides the connection's deadline methods from tusd, because the node manages the
-// deadlines.
-type responseWriter struct {
-	http.ResponseWriter
-	method string // the request's original method, before tusd applies X-HTTP-Method-Override
-}
-
-// WriteHeader implements http.ResponseWriter.
-func (w responseWriter) WriteHeader(status int) {
-	if extensions := w.Header().Get("Tus-Extension"); extensions != "" {
-		w.Header().Set("Tus-Extension", extensions+",expiration")
-	}
-	if w.method == http.MethodPost && status == http.StatusOK { // a POST overridden to HEAD: no body follows
-		w.Header().Del("Content-Length")
-	}
-
-	w.ResponseWriter.WriteHeader(status)
 }
 
 // toTusError converts an error for tusd. tus clients retry after 409 and 5xx, so permanent errors must map to other statuses.
