@@ -178,6 +178,8 @@ func TestProtocolViolationsGetTheStatusThatTusDefines(t *testing.T) {
 		u := n.do("POST", "/spaces/s/uploads/", nil, "Tus-Resumable", "1.0.0", "Upload-Length", "1").upload()
 		n.doPublic("HEAD", u.url, nil, "Tus-Resumable", "0.2.2").wantStatus(http.StatusPreconditionFailed, "Tus-Version", "1.0.0")
 		n.doPublic("PATCH", u.url, nil, "Tus-Resumable", "1.0.0", "Upload-Offset", "0").wantStatus(http.StatusUnsupportedMediaType)
+		u.patch(1, nil).wantStatus(http.StatusConflict, "Upload-Offset", "0")
+		n.do("POST", "/spaces/s/uploads", strings.NewReader("x"), "Tus-Resumable", "1.0.0", "Upload-Length", "1").wantStatus(http.StatusUnsupportedMediaType)
 		n.tryCreate("Upload-Concat", "final;"+n.partial([]byte("a")).url, "Upload-Length", "1").wantStatus(http.StatusBadRequest)
 	})
 }

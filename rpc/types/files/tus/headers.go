@@ -30,12 +30,13 @@ func methodOf(r *http.Request) string {
 // checkProtocol enforces the rules of tus 1.0 that tusd omits, or reports with another status. It returns nil if r keeps them.
 func checkProtocol(r *http.Request) *tusd.Error {
 	method := methodOf(r)
+	hasChunk := method == http.MethodPatch || (method == http.MethodPost && r.ContentLength > 0)
 	switch {
 	case method == http.MethodOptions, r.Header.Get("Upload-Draft-Interop-Version") != "":
 		return nil
 	case r.Header.Get("Tus-Resumable") != version:
 		return &tusd.ErrUnsupportedVersion
-	case method == http.MethodPatch && r.Header.Get("Content-Type") != chunkType:
+	case hasChunk && r.Header.Get("Content-Type") != chunkType:
 		return new(tusd.NewError("ERR_INVALID_CONTENT_TYPE", "Content-Type must be "+chunkType, http.StatusUnsupportedMediaType))
 	case method == http.MethodPost && strings.HasPrefix(r.Header.Get("Upload-Concat"), "final") && r.Header.Get("Upload-Length") != "":
 		return new(tusd.NewError("ERR_INVALID_UPLOAD_LENGTH", "a final upload must not have Upload-Length", http.StatusBadRequest))

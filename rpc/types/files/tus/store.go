@@ -201,6 +201,9 @@ func (s dataStore) resume(req *request, u *store.Upload) error {
 	case http.MethodPatch:
 		offset, _ := strconv.ParseInt(req.header.Get("Upload-Offset"), 10, 64) // tusd has validated it
 		err = u.TakeOverAt(req.ctx, offset)
+		if err == nil && offset != u.File.Offset { // tusd responds with 409, but omits the right offset
+			req.respHeader.Set("Upload-Offset", strconv.FormatInt(u.File.Offset, 10))
+		}
 	}
 
 	// tusd rejects a second Upload-Length, but the retry of an interrupted request repeats it.
