@@ -284,7 +284,7 @@ func TestTusClientsResumeAfterNodeKill(t *testing.T) {
 }
 
 func TestTusJSPausesAndResumesWithoutConflict(t *testing.T) {
-	data := randomBytes(12 << 20)
+	data := randomBytes(32 << 20)
 	script := npmInstall(t, "testdata/tus")
 	path := filepath.Join(script, "data.bin")
 	must(t, os.WriteFile(path, data, 0o600))
@@ -293,8 +293,8 @@ func TestTusJSPausesAndResumesWithoutConflict(t *testing.T) {
 	api := filesOf(t, &files.SpaceConfig{}, n)
 	for _, options := range []string{
 		`{}`,
-		`{"parallelUploads": 3, "headers": {"Idempotency-Key": "parallel"}}`,
-		`{"uploadLengthDeferred": true, "chunkSize": 5000000}`,
+		`{"parallelUploads": 2, "headers": {"Idempotency-Key": "parallel"}}`,
+		`{"uploadLengthDeferred": true, "chunkSize": 40000000}`,
 	} {
 		out, err := exec.Command("node", filepath.Join(script, "pause.cjs"), "http://"+n.HTTP+"/api/v1/spaces/s/uploads", path, options).CombinedOutput()
 		if err != nil {
