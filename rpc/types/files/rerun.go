@@ -11,10 +11,12 @@ import (
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
+	"github.com/holdfastdb/holdfast/fsm/blobs"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
 	"github.com/holdfastdb/holdfast/rpc/serve"
+	"github.com/holdfastdb/holdfast/rpc/serve/calls"
 	"github.com/holdfastdb/holdfast/rpc/types/files/space"
 	"github.com/holdfastdb/holdfast/rpc/types/files/store"
 )
@@ -41,7 +43,9 @@ func (s *service) rerunStep(ctx context.Context, req *pb.RerunFileStepRequest) (
 		return nil, serve.Errorf(serve.NotFound, "neither the file nor its space has the step %s: add it to the space first", req.Name)
 	}
 
-	f, err = store.Do[state.File](ctx, s.node, machine.OpRerun, &state.Rerun{Ref: ref, Step: store.NewStep(settings, req.Name, f.ContentType)})
+	// The command is deduplicated, so that a retry does not invalidate the run that the first attempt has started.
+	call := store.Call(machine.OpRerun, &state.Rerun{Ref: ref, Step: store.NewStep(settings, req.Name, f.ContentType)})
+	f, err = calls.DoOnce[state.File](ctx, s.node, serve.StepCaller(ctx, s.node, "rerun"), 1, blobs.SlotOf(f.Id), call)
 	if err != nil {
 		return nil, err
 	}
@@ -49,6 +53,9 @@ func (s *service) rerunStep(ctx context.Context, req *pb.RerunFileStepRequest) (
 }
 
 // rerunSpaceStep implements RerunSpaceStep. Each file gets its own command, so that other commands can run in between.
+//
+// These commands are not deduplicated, because a large space would need an idempotency record for each of its files. Retrying an
+// interrupted call may therefore restart the step for some files, which only repeats work.
 func (s *service) rerunSpaceStep(ctx context.Context, req *pb.RerunSpaceStepRequest) (*pb.RerunSpaceStepResponse, error) {
 	search, err := s.planSearch(ctx, &pb.ListFilesRequest{Space: req.Space, PageSize: req.PageSize, PageToken: req.PageToken}, "")
 	if err := cmp.Or(err, space.CheckLabel("name", req.Name)); err != nil {
