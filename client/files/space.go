@@ -51,6 +51,22 @@ func (s *Space) List(ctx context.Context, opts *ListOptions) iter.Seq2[*File, er
 	return conn.Convert(infos, fileOf)
 }
 
+// ListDamagedOptions are the options of [Space.ListDamaged].
+type ListDamagedOptions struct {
+	// Full verifies every byte. By default, only the end of each object is read, which finds missing and truncated objects.
+	Full bool
+}
+
+// ListDamaged reads the stored content of the space's files, and yields those whose content or derived files are missing or corrupt,
+// newest first. It needs the role admin, and makes at least one request to the bucket for each object.
+func (s *Space) ListDamaged(ctx context.Context, opts *ListDamagedOptions) iter.Seq2[*File, error] {
+	infos := conn.Pages("", func(token string) ([]*filespb.FileInfo, string, error) {
+		resp, err := s.service.api.ListDamagedFiles(ctx, &filespb.ListDamagedFilesRequest{Space: s.name, Full: valueOf(opts).Full, PageToken: token})
+		return resp.GetFiles(), resp.GetNextPageToken(), err
+	})
+	return conn.Convert(infos, fileOf)
+}
+
 // GetUsage returns a [filespb.FileUsage] with what the space stores, and its daily uploads of the last 30 days.
 func (s *Space) GetUsage(ctx context.Context) (*filespb.FileUsage, error) {
 	return s.service.api.GetUsage(ctx, &filespb.FileSpaceRequest{Space: s.name})

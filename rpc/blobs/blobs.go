@@ -45,6 +45,7 @@ type Store struct {
 
 	largeWrites sync.Map // by shard: a semaphore channel that is held while a large frame is in flight
 	lastFailure sync.Map // by cause: the time of the last failed bucket request; cleared by the next success
+	damage      damageTracker
 	failures    *prometheus.CounterVec
 	loggedAt    atomic.Int64 // when a failure was last logged, in seconds since 1970
 }
@@ -79,6 +80,9 @@ func (s *Store) HealthIssues() (issues []serve.HealthIssue) {
 		return true
 	})
 
+	if s.damage.any() {
+		issues = append(issues, damageIssue(s.typeName))
+	}
 	if s.hasForeignTrash() {
 		issues = append(issues, serve.HealthIssue{Kind: "bucket_not_owned", Advice: "deleted objects stay in the bucket, because another cluster owns them: " +
 			"if this cluster has replaced that one, run holdfast backup take-over"})
@@ -191,7 +195,11 @@ func (s *Store) putObject(ctx context.Context, id []byte, record *state.Record, 
 		return err
 	}
 
-	return s.recordOutcome(ctx, causePut, id, d.put(ctx, d.key(id), c.body(data), class))
+	err = d.put(ctx, d.key(id), c.body(data), class)
+	if codeOf(err) == "InvalidStorageClass" { // the bucket is healthy, and a retry cannot succeed
+		return storageClassError(class)
+	}
+	return s.recordOutcome(ctx, causePut, id, err)
 }
 
 // prepareObject sets the record's folder and data key, and returns the cipher for its object.
@@ -214,7 +222,7 @@ func (s *Store) prepareObject(id []byte, record *state.Record) (objectCipher, er
 	return c, err
 }
 
-// readObject returns whole blocks of a blob in the bucket.
+// readObject returns whole blocks of a blob in the bucket, and verifies their checksums.
 func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record, start, size int64) ([]byte, error) {
 	c, err := openObjectCipher(s.keys, id, record.SealedKey)
 	if err != nil {
@@ -226,9 +234,13 @@ func (s *Store) readObject(ctx context.Context, id []byte, record *state.Record,
 	}
 
 	var data []byte
-	err = s.buckets.find(layout.dir(record.Folder), func(d directory) (err error) {
-		data, err = c.read(ctx, d, id, start, size)
-		return err
+	err = s.buckets.find(layout.dir(record.Folder), func(d directory) error {
+		return retryRead(ctx, func(ctx context.Context) (err error) {
+			if data, err = c.read(ctx, d, id, start, size); err != nil {
+				return err
+			}
+			return verifyBlocks(data, record, start, size)
+		})
 	})
 	return data, err
 }
@@ -305,25 +317,34 @@ func (s *Store) Read(ctx context.Context, id []byte, offset int64, blocks int) (
 
 	if found.Record.InBucket {
 		data, err = s.readObject(ctx, id, found.Record, start, size)
+	} else {
+		err = verifyBlocks(data, found.Record, start, size)
+	}
+	s.damage.observe(id, start, size, err)
+
+	// A successful read from the shard says nothing about the bucket's health.
+	if found.Record.InBucket || err != nil {
 		if err := s.recordOutcome(ctx, causeGet, id, err); err != nil {
 			return nil, err
 		}
 	}
-
-	if int64(len(data)) != size || !checksumsMatch(data, found.Record.Checksums[req.First:]) {
-		return nil, s.recordOutcome(ctx, causeDamaged, id, ErrDamaged)
-	}
 	return data[offset-start:], nil
 }
 
-func checksumsMatch(data []byte, checksums []uint32) bool {
+// verifyBlocks returns errChecksum unless data is the size bytes of a blob from start, which is the beginning of a block.
+func verifyBlocks(data []byte, record *state.Record, start, size int64) error {
+	if int64(len(data)) != size {
+		return errChecksum
+	}
+
+	checksums := record.Checksums[start/machine.BlockSize:]
 	for block := range slices.Chunk(data, machine.BlockSize) {
 		if checksum(block) != checksums[0] {
-			return false
+			return errChecksum
 		}
 		checksums = checksums[1:]
 	}
-	return true
+	return nil
 }
 
 // find reads a blob's record and the requested blocks, from the local replica if possible. A blob is immutable once it is committed

@@ -3,6 +3,8 @@ package blobs
 import (
 	"cmp"
 	"context"
+	"crypto/md5" //nolint:gosec // S3 defines Content-MD5
+	"encoding/base64"
 	"encoding/hex"
 	"errors"
 	"fmt"
@@ -17,11 +19,25 @@ import (
 	"github.com/minio/minio-go/v7"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 
+	"github.com/holdfastdb/holdfast/internal/sleep"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
-// bucketTimeout limits one S3 request, including its retries.
-const bucketTimeout = time.Minute
+const (
+	// bucketTimeout limits one S3 request, including its retries. Reads of blobs use firstReadTimeout instead.
+	bucketTimeout = time.Minute
+	// maxAttempts limits how often a transfer is tried if its bytes arrive corrupted or incomplete.
+	maxAttempts = 4
+	// firstReadTimeout limits the first attempt to read a range of an object.
+	firstReadTimeout = 5 * time.Second
+	// readBackoff is the delay before the second attempt of a read. It grows linearly.
+	readBackoff = 50 * time.Millisecond
+)
+
+var errBrokenResponse = errors.New("the bucket's response is incomplete")
+
+// errChecksum is an ErrDamaged for bytes that may have been corrupted in transit, so another read can succeed.
+var errChecksum = fmt.Errorf("%w", ErrDamaged)
 
 var errNoBucket = serve.Errorf(serve.Unavailable, "the bytes are in a bucket, but this node has none: start all nodes with --bucket")
 
@@ -154,21 +170,58 @@ func (d directory) key(id []byte) string { return path.Join(d.path, hex.EncodeTo
 func (c *client) url(key string) string { return "s3://" + c.name + "/" + key }
 
 // put stores an object. class is a storage class, or "".
+//
+// The request has a Content-MD5 header, so the bucket rejects bytes that were corrupted in transit, and put sends them again. MD5 is the
+// only checksum that all S3-compatible stores verify, and it satisfies S3 Object Lock.
 func (c *client) put(ctx context.Context, key string, body *io.SectionReader, class string) error {
 	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
 	defer cancel()
 
-	// The blob's record has checksums, so the S3 request signature need not cover the body.
+	hash := md5.New() //nolint:gosec // detects accidental corruption only
+	if _, err := io.Copy(hash, io.NewSectionReader(body, 0, body.Size())); err != nil {
+		return err
+	}
+	contentMD5 := base64.StdEncoding.EncodeToString(hash.Sum(nil))
+
+	// The signature covers Content-MD5, so a second hash of the body would add nothing.
 	options := minio.PutObjectOptions{StorageClass: class, DisableContentSha256: true}
-	_, err := c.s3.PutObject(ctx, c.name, key, body, body.Size(), "", "", options)
-	return err
+	for attempt := 1; ; attempt++ {
+		_, err := c.s3.PutObject(ctx, c.name, key, io.NewSectionReader(body, 0, body.Size()), body.Size(), contentMD5, "", options)
+
+		// Some stores report a mismatch as InvalidDigest, which S3 reserves for a malformed header.
+		code := codeOf(err)
+		isCorrupted := code == "BadDigest" || code == "InvalidDigest"
+		if !isCorrupted || attempt == maxAttempts {
+			return err
+		}
+	}
 }
 
-// get returns size bytes from an offset. It returns ErrDamaged if the object is missing or too short.
-func (c *client) get(ctx context.Context, key string, offset, size int64) ([]byte, error) {
-	ctx, cancel := context.WithTimeout(ctx, bucketTimeout)
-	defer cancel()
+// retryRead calls read until it succeeds, at most maxAttempts times. It retries the failures that the S3 client cannot see: a response
+// that breaks off, stalls, or fails its checksum. The S3 client itself retries connection errors and 5xx responses.
+func retryRead(ctx context.Context, read func(context.Context) error) error {
+	// The timeout doubles, so that a stalled connection is replaced soon but a slow bucket still gets enough time.
+	timeout := firstReadTimeout
+	for attempt := 1; ; attempt++ {
+		attemptCtx, cancel := context.WithTimeout(ctx, timeout)
+		err := read(attemptCtx)
+		timedOut := attemptCtx.Err() != nil
+		cancel()
 
+		isTransient := timedOut || errors.Is(err, errBrokenResponse) || errors.Is(err, errChecksum)
+		if err == nil || !isTransient || attempt == maxAttempts {
+			return err
+		}
+		if sleep.For(ctx, time.Duration(attempt)*readBackoff) != nil {
+			return ctx.Err()
+		}
+		timeout *= 2
+	}
+}
+
+// get returns size bytes from an offset. It returns ErrDamaged if the object is missing or too short. Call it inside retryRead, which
+// sets its timeout.
+func (c *client) get(ctx context.Context, key string, offset, size int64) ([]byte, error) {
 	var options minio.GetObjectOptions
 	if err := options.SetRange(offset, offset+size-1); err != nil {
 		return nil, err
@@ -186,8 +239,10 @@ func (c *client) get(ctx context.Context, key string, offset, size int64) ([]byt
 		return nil, ErrDamaged
 	}
 	data := make([]byte, size)
-	_, err = io.ReadFull(body, data)
-	return data, err
+	if _, err := io.ReadFull(body, data); err != nil {
+		return nil, fmt.Errorf("%w: %w", errBrokenResponse, err)
+	}
+	return data, nil
 }
 
 func (c *client) delete(ctx context.Context, key string) error {

@@ -26,7 +26,9 @@ func (b *Buckets) Check(ctx context.Context, dir Dir, objects []*pb.StoredObject
 
 	const parallel = 32
 	urls, err := calls.Map(ctx, parallel, objects, func(ctx context.Context, object *pb.StoredObject) (string, error) {
-		err := b.find(dir, func(d directory) error { return d.check(ctx, object, keys) })
+		err := b.find(dir, func(d directory) error {
+			return retryRead(ctx, func(ctx context.Context) error { return d.check(ctx, object, keys) })
+		})
 		if errors.Is(err, ErrDamaged) {
 			return d.url(d.key(object.Id)), nil
 		}
@@ -55,7 +57,7 @@ func (d directory) check(ctx context.Context, object *pb.StoredObject, keys *fie
 		return err
 	}
 	if checksum(block) != object.LastChecksum {
-		return ErrDamaged
+		return errChecksum
 	}
 	return nil
 }

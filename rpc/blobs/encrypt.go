@@ -104,7 +104,7 @@ func (c objectCipher) read(ctx context.Context, d directory, id []byte, start, s
 	for block := range slices.Chunk(stored, machine.BlockSize+tagSize) {
 		plain, err := c.aead.Open(block[:0], nonceOf(index), block, nil)
 		if err != nil {
-			return nil, ErrDamaged
+			return nil, errChecksum
 		}
 		data = append(data, plain...)
 		index++

@@ -48,7 +48,7 @@ type FileSpace struct {
 	Public *bool `protobuf:"varint,8,opt,name=public,proto3,oneof" json:"public,omitempty"`
 	// The base of the URLs of a public space's files.
 	CdnUrl *string `protobuf:"bytes,9,opt,name=cdn_url,json=cdnUrl,proto3,oneof" json:"cdn_url,omitempty"`
-	// The storage class of new objects in the bucket, such as STANDARD_IA.
+	// The storage class of new objects in the bucket, such as STANDARD_IA. PutSpace fails if the bucket rejects it.
 	StorageClass *string `protobuf:"bytes,10,opt,name=storage_class,json=storageClass,proto3,oneof" json:"storage_class,omitempty"`
 	// New files expire after this many days. 0 means never.
 	ExpireDays *uint32 `protobuf:"varint,11,opt,name=expire_days,json=expireDays,proto3,oneof" json:"expire_days,omitempty"`
@@ -1227,6 +1227,69 @@ func (x *ListFilesResponse) GetNextPageToken() string {
 	return ""
 }
 
+type ListDamagedFilesRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	// If true, every byte is read and verified. By default, only the last 128 KiB of each object are, which finds missing and truncated
+	// objects.
+	Full bool `protobuf:"varint,2,opt,name=full,proto3" json:"full,omitempty"`
+	// The next_page_token of the previous page.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListDamagedFilesRequest) Reset() {
+	*x = ListDamagedFilesRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListDamagedFilesRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListDamagedFilesRequest) ProtoMessage() {}
+
+func (x *ListDamagedFilesRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListDamagedFilesRequest.ProtoReflect.Descriptor instead.
+func (*ListDamagedFilesRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ListDamagedFilesRequest) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *ListDamagedFilesRequest) GetFull() bool {
+	if x != nil {
+		return x.Full
+	}
+	return false
+}
+
+func (x *ListDamagedFilesRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
 type FileRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	FileId        string                 `protobuf:"bytes,1,opt,name=file_id,json=fileId,proto3" json:"file_id,omitempty"`
@@ -1236,7 +1299,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1248,7 +1311,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1261,7 +1324,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *FileRequest) GetFileId() string {
@@ -1314,7 +1377,7 @@ type FileInfo struct {
 
 func (x *FileInfo) Reset() {
 	*x = FileInfo{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1326,7 +1389,7 @@ func (x *FileInfo) String() string {
 func (*FileInfo) ProtoMessage() {}
 
 func (x *FileInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1339,7 +1402,7 @@ func (x *FileInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileInfo.ProtoReflect.Descriptor instead.
 func (*FileInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *FileInfo) GetFileId() string {
@@ -1506,7 +1569,7 @@ type FileThumbnail struct {
 
 func (x *FileThumbnail) Reset() {
 	*x = FileThumbnail{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1581,7 @@ func (x *FileThumbnail) String() string {
 func (*FileThumbnail) ProtoMessage() {}
 
 func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1594,7 @@ func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileThumbnail.ProtoReflect.Descriptor instead.
 func (*FileThumbnail) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FileThumbnail) GetJpeg() []byte {
@@ -1556,7 +1619,7 @@ type FileStep struct {
 
 func (x *FileStep) Reset() {
 	*x = FileStep{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1568,7 +1631,7 @@ func (x *FileStep) String() string {
 func (*FileStep) ProtoMessage() {}
 
 func (x *FileStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1581,7 +1644,7 @@ func (x *FileStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStep.ProtoReflect.Descriptor instead.
 func (*FileStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FileStep) GetName() string {
@@ -1631,7 +1694,7 @@ type DerivedFile struct {
 
 func (x *DerivedFile) Reset() {
 	*x = DerivedFile{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1643,7 +1706,7 @@ func (x *DerivedFile) String() string {
 func (*DerivedFile) ProtoMessage() {}
 
 func (x *DerivedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1656,7 +1719,7 @@ func (x *DerivedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DerivedFile.ProtoReflect.Descriptor instead.
 func (*DerivedFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DerivedFile) GetName() string {
@@ -1709,7 +1772,7 @@ type UpdateFileRequest struct {
 
 func (x *UpdateFileRequest) Reset() {
 	*x = UpdateFileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1721,7 +1784,7 @@ func (x *UpdateFileRequest) String() string {
 func (*UpdateFileRequest) ProtoMessage() {}
 
 func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1734,7 +1797,7 @@ func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateFileRequest.ProtoReflect.Descriptor instead.
 func (*UpdateFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *UpdateFileRequest) GetFileId() string {
@@ -1814,7 +1877,7 @@ type CreateFileShareRequest struct {
 
 func (x *CreateFileShareRequest) Reset() {
 	*x = CreateFileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1826,7 +1889,7 @@ func (x *CreateFileShareRequest) String() string {
 func (*CreateFileShareRequest) ProtoMessage() {}
 
 func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1839,7 +1902,7 @@ func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateFileShareRequest.ProtoReflect.Descriptor instead.
 func (*CreateFileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CreateFileShareRequest) GetFileId() string {
@@ -1873,7 +1936,7 @@ type FileShareRequest struct {
 
 func (x *FileShareRequest) Reset() {
 	*x = FileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1885,7 +1948,7 @@ func (x *FileShareRequest) String() string {
 func (*FileShareRequest) ProtoMessage() {}
 
 func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1898,7 +1961,7 @@ func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShareRequest.ProtoReflect.Descriptor instead.
 func (*FileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *FileShareRequest) GetFileId() string {
@@ -1930,7 +1993,7 @@ type FileShare struct {
 
 func (x *FileShare) Reset() {
 	*x = FileShare{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2005,7 @@ func (x *FileShare) String() string {
 func (*FileShare) ProtoMessage() {}
 
 func (x *FileShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1955,7 +2018,7 @@ func (x *FileShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShare.ProtoReflect.Descriptor instead.
 func (*FileShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *FileShare) GetShareId() string {
@@ -2013,7 +2076,7 @@ type FileStepReport struct {
 
 func (x *FileStepReport) Reset() {
 	*x = FileStepReport{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2025,7 +2088,7 @@ func (x *FileStepReport) String() string {
 func (*FileStepReport) ProtoMessage() {}
 
 func (x *FileStepReport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2038,7 +2101,7 @@ func (x *FileStepReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStepReport.ProtoReflect.Descriptor instead.
 func (*FileStepReport) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FileStepReport) GetFileId() string {
@@ -2108,7 +2171,7 @@ type RerunFileStepRequest struct {
 
 func (x *RerunFileStepRequest) Reset() {
 	*x = RerunFileStepRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2183,7 @@ func (x *RerunFileStepRequest) String() string {
 func (*RerunFileStepRequest) ProtoMessage() {}
 
 func (x *RerunFileStepRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2196,7 @@ func (x *RerunFileStepRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunFileStepRequest.ProtoReflect.Descriptor instead.
 func (*RerunFileStepRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RerunFileStepRequest) GetFileId() string {
@@ -2167,7 +2230,7 @@ type RerunSpaceStepRequest struct {
 
 func (x *RerunSpaceStepRequest) Reset() {
 	*x = RerunSpaceStepRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2179,7 +2242,7 @@ func (x *RerunSpaceStepRequest) String() string {
 func (*RerunSpaceStepRequest) ProtoMessage() {}
 
 func (x *RerunSpaceStepRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2192,7 +2255,7 @@ func (x *RerunSpaceStepRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunSpaceStepRequest.ProtoReflect.Descriptor instead.
 func (*RerunSpaceStepRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RerunSpaceStepRequest) GetSpace() string {
@@ -2244,7 +2307,7 @@ type RerunSpaceStepResponse struct {
 
 func (x *RerunSpaceStepResponse) Reset() {
 	*x = RerunSpaceStepResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2256,7 +2319,7 @@ func (x *RerunSpaceStepResponse) String() string {
 func (*RerunSpaceStepResponse) ProtoMessage() {}
 
 func (x *RerunSpaceStepResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2269,7 +2332,7 @@ func (x *RerunSpaceStepResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunSpaceStepResponse.ProtoReflect.Descriptor instead.
 func (*RerunSpaceStepResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RerunSpaceStepResponse) GetExamined() uint32 {
@@ -2311,7 +2374,7 @@ type StoredFileSpace struct {
 
 func (x *StoredFileSpace) Reset() {
 	*x = StoredFileSpace{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2323,7 +2386,7 @@ func (x *StoredFileSpace) String() string {
 func (*StoredFileSpace) ProtoMessage() {}
 
 func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2336,7 +2399,7 @@ func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFileSpace.ProtoReflect.Descriptor instead.
 func (*StoredFileSpace) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *StoredFileSpace) GetSpace() *FileSpace {
@@ -2490,7 +2553,12 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"page_token\x18\b \x01(\tR\tpageToken\"n\n" +
 	"\x11ListFilesResponse\x121\n" +
 	"\x05files\x18\x01 \x03(\v2\x1b.holdfast.files.v1.FileInfoR\x05files\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\",\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"n\n" +
+	"\x17ListDamagedFilesRequest\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x18\n" +
+	"\x04full\x18\x02 \x01(\bB\x04\x88\xc3$\x01R\x04full\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\",\n" +
 	"\vFileRequest\x12\x1d\n" +
 	"\afile_id\x18\x01 \x01(\tB\x04\x88\xc3$\x04R\x06fileId\"\xc9\x06\n" +
 	"\bFileInfo\x12\x17\n" +
@@ -2599,7 +2667,7 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xd0\x10\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xec\x11\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
 	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12y\n" +
@@ -2609,7 +2677,8 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +
 	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\",\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x90\x02\x01\x12\x8d\x01\n" +
 	"\bSignURLs\x12&.holdfast.files.v1.SignFileURLsRequest\x1a'.holdfast.files.v1.SignFileURLsResponse\"0\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/spaces/{space}/signed-urls\x90\x02\x01\x12\x83\x01\n" +
-	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"+\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x90\x02\x01\x12j\n" +
+	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"+\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x90\x02\x01\x12\x99\x01\n" +
+	"\x10ListDamagedFiles\x12*.holdfast.files.v1.ListDamagedFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"3\x98\xc3$\x01\x82\xd3\xe4\x93\x02&\x12$/api/v1/spaces/{space}/damaged-files\x90\x02\x01\x12j\n" +
 	"\aGetFile\x12\x1e.holdfast.files.v1.FileRequest\x1a\x1b.holdfast.files.v1.FileInfo\"\"\x82\xd3\xe4\x93\x02\x19\x12\x17/api/v1/files/{file_id}\x90\x02\x01\x12U\n" +
 	"\fGetThumbnail\x12\x1e.holdfast.files.v1.FileRequest\x1a .holdfast.files.v1.FileThumbnail\"\x03\x90\x02\x01\x12s\n" +
 	"\n" +
@@ -2635,7 +2704,7 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 33)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
@@ -2653,47 +2722,48 @@ var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*SignFileURLsResponse)(nil),    // 13: holdfast.files.v1.SignFileURLsResponse
 	(*ListFilesRequest)(nil),        // 14: holdfast.files.v1.ListFilesRequest
 	(*ListFilesResponse)(nil),       // 15: holdfast.files.v1.ListFilesResponse
-	(*FileRequest)(nil),             // 16: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),                // 17: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),           // 18: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),                // 19: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),             // 20: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),       // 21: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil),  // 22: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),        // 23: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),               // 24: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),          // 25: holdfast.files.v1.FileStepReport
-	(*RerunFileStepRequest)(nil),    // 26: holdfast.files.v1.RerunFileStepRequest
-	(*RerunSpaceStepRequest)(nil),   // 27: holdfast.files.v1.RerunSpaceStepRequest
-	(*RerunSpaceStepResponse)(nil),  // 28: holdfast.files.v1.RerunSpaceStepResponse
-	(*StoredFileSpace)(nil),         // 29: holdfast.files.v1.StoredFileSpace
-	nil,                             // 30: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                             // 31: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                             // 32: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*webhooks.DeliveryStatus)(nil), // 33: holdfast.webhooks.v1.DeliveryStatus
-	(*timestamppb.Timestamp)(nil),   // 34: google.protobuf.Timestamp
+	(*ListDamagedFilesRequest)(nil), // 16: holdfast.files.v1.ListDamagedFilesRequest
+	(*FileRequest)(nil),             // 17: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),                // 18: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),           // 19: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),                // 20: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),             // 21: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),       // 22: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil),  // 23: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),        // 24: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),               // 25: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),          // 26: holdfast.files.v1.FileStepReport
+	(*RerunFileStepRequest)(nil),    // 27: holdfast.files.v1.RerunFileStepRequest
+	(*RerunSpaceStepRequest)(nil),   // 28: holdfast.files.v1.RerunSpaceStepRequest
+	(*RerunSpaceStepResponse)(nil),  // 29: holdfast.files.v1.RerunSpaceStepResponse
+	(*StoredFileSpace)(nil),         // 30: holdfast.files.v1.StoredFileSpace
+	nil,                             // 31: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 32: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 33: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 34: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 35: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	33, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	34, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
 	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
 	8,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
 	9,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	34, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	34, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
-	17, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	19, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	20, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	30, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	24, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	34, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	34, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	34, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	31, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	34, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	34, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	34, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	32, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	35, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	35, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
+	18, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	20, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	21, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	31, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	25, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	35, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	35, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	35, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	32, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	35, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	35, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	35, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	33, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
 	0,  // 20: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
 	0,  // 21: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
 	2,  // 22: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
@@ -2703,34 +2773,36 @@ var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	10, // 26: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
 	12, // 27: holdfast.files.v1.Files.SignURLs:input_type -> holdfast.files.v1.SignFileURLsRequest
 	14, // 28: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	16, // 29: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	16, // 30: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	21, // 31: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	16, // 32: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	22, // 33: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	23, // 34: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	25, // 35: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	26, // 36: holdfast.files.v1.Files.RerunStep:input_type -> holdfast.files.v1.RerunFileStepRequest
-	27, // 37: holdfast.files.v1.Files.RerunSpaceStep:input_type -> holdfast.files.v1.RerunSpaceStepRequest
-	0,  // 38: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 39: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	6,  // 40: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	5,  // 41: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	7,  // 42: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	11, // 43: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	13, // 44: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
-	15, // 45: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	17, // 46: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	18, // 47: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	17, // 48: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	6,  // 49: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	24, // 50: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	6,  // 51: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	17, // 52: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	17, // 53: holdfast.files.v1.Files.RerunStep:output_type -> holdfast.files.v1.FileInfo
-	28, // 54: holdfast.files.v1.Files.RerunSpaceStep:output_type -> holdfast.files.v1.RerunSpaceStepResponse
-	38, // [38:55] is the sub-list for method output_type
-	21, // [21:38] is the sub-list for method input_type
+	16, // 29: holdfast.files.v1.Files.ListDamagedFiles:input_type -> holdfast.files.v1.ListDamagedFilesRequest
+	17, // 30: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	17, // 31: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	22, // 32: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	17, // 33: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	23, // 34: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	24, // 35: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	26, // 36: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	27, // 37: holdfast.files.v1.Files.RerunStep:input_type -> holdfast.files.v1.RerunFileStepRequest
+	28, // 38: holdfast.files.v1.Files.RerunSpaceStep:input_type -> holdfast.files.v1.RerunSpaceStepRequest
+	0,  // 39: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 40: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	6,  // 41: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 42: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 43: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	11, // 44: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	13, // 45: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
+	15, // 46: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	15, // 47: holdfast.files.v1.Files.ListDamagedFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	18, // 48: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	19, // 49: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	18, // 50: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 51: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	25, // 52: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 53: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	18, // 54: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	18, // 55: holdfast.files.v1.Files.RerunStep:output_type -> holdfast.files.v1.FileInfo
+	29, // 56: holdfast.files.v1.Files.RerunSpaceStep:output_type -> holdfast.files.v1.RerunSpaceStepResponse
+	39, // [39:57] is the sub-list for method output_type
+	21, // [21:39] is the sub-list for method input_type
 	21, // [21:21] is the sub-list for extension type_name
 	21, // [21:21] is the sub-list for extension extendee
 	0,  // [0:21] is the sub-list for field type_name
@@ -2743,14 +2815,14 @@ func file_holdfast_files_v1_files_proto_init() {
 	}
 	file_holdfast_files_v1_files_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_files_v1_files_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_files_v1_files_proto_msgTypes[21].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[22].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   33,
+			NumMessages:   34,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -19,23 +19,24 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Files_PutSpace_FullMethodName       = "/holdfast.files.v1.Files/PutSpace"
-	Files_GetSpace_FullMethodName       = "/holdfast.files.v1.Files/GetSpace"
-	Files_DeleteSpace_FullMethodName    = "/holdfast.files.v1.Files/DeleteSpace"
-	Files_ListSpaces_FullMethodName     = "/holdfast.files.v1.Files/ListSpaces"
-	Files_GetUsage_FullMethodName       = "/holdfast.files.v1.Files/GetUsage"
-	Files_CreateTicket_FullMethodName   = "/holdfast.files.v1.Files/CreateTicket"
-	Files_SignURLs_FullMethodName       = "/holdfast.files.v1.Files/SignURLs"
-	Files_ListFiles_FullMethodName      = "/holdfast.files.v1.Files/ListFiles"
-	Files_GetFile_FullMethodName        = "/holdfast.files.v1.Files/GetFile"
-	Files_GetThumbnail_FullMethodName   = "/holdfast.files.v1.Files/GetThumbnail"
-	Files_UpdateFile_FullMethodName     = "/holdfast.files.v1.Files/UpdateFile"
-	Files_DeleteFile_FullMethodName     = "/holdfast.files.v1.Files/DeleteFile"
-	Files_CreateShare_FullMethodName    = "/holdfast.files.v1.Files/CreateShare"
-	Files_DeleteShare_FullMethodName    = "/holdfast.files.v1.Files/DeleteShare"
-	Files_ReportStep_FullMethodName     = "/holdfast.files.v1.Files/ReportStep"
-	Files_RerunStep_FullMethodName      = "/holdfast.files.v1.Files/RerunStep"
-	Files_RerunSpaceStep_FullMethodName = "/holdfast.files.v1.Files/RerunSpaceStep"
+	Files_PutSpace_FullMethodName         = "/holdfast.files.v1.Files/PutSpace"
+	Files_GetSpace_FullMethodName         = "/holdfast.files.v1.Files/GetSpace"
+	Files_DeleteSpace_FullMethodName      = "/holdfast.files.v1.Files/DeleteSpace"
+	Files_ListSpaces_FullMethodName       = "/holdfast.files.v1.Files/ListSpaces"
+	Files_GetUsage_FullMethodName         = "/holdfast.files.v1.Files/GetUsage"
+	Files_CreateTicket_FullMethodName     = "/holdfast.files.v1.Files/CreateTicket"
+	Files_SignURLs_FullMethodName         = "/holdfast.files.v1.Files/SignURLs"
+	Files_ListFiles_FullMethodName        = "/holdfast.files.v1.Files/ListFiles"
+	Files_ListDamagedFiles_FullMethodName = "/holdfast.files.v1.Files/ListDamagedFiles"
+	Files_GetFile_FullMethodName          = "/holdfast.files.v1.Files/GetFile"
+	Files_GetThumbnail_FullMethodName     = "/holdfast.files.v1.Files/GetThumbnail"
+	Files_UpdateFile_FullMethodName       = "/holdfast.files.v1.Files/UpdateFile"
+	Files_DeleteFile_FullMethodName       = "/holdfast.files.v1.Files/DeleteFile"
+	Files_CreateShare_FullMethodName      = "/holdfast.files.v1.Files/CreateShare"
+	Files_DeleteShare_FullMethodName      = "/holdfast.files.v1.Files/DeleteShare"
+	Files_ReportStep_FullMethodName       = "/holdfast.files.v1.Files/ReportStep"
+	Files_RerunStep_FullMethodName        = "/holdfast.files.v1.Files/RerunStep"
+	Files_RerunSpaceStep_FullMethodName   = "/holdfast.files.v1.Files/RerunSpaceStep"
 )
 
 // FilesClient is the client API for Files service.
@@ -62,6 +63,9 @@ type FilesClient interface {
 	SignURLs(ctx context.Context, in *SignFileURLsRequest, opts ...grpc.CallOption) (*SignFileURLsResponse, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(ctx context.Context, in *ListFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error)
+	// ListDamagedFiles reads the stored content of a space's files, newest first, and lists those whose content or derived files are
+	// missing or corrupt. Each call checks a limited amount of content, so a page before the last is often empty. It needs the role admin.
+	ListDamagedFiles(ctx context.Context, in *ListDamagedFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
 	GetFile(ctx context.Context, in *FileRequest, opts ...grpc.CallOption) (*FileInfo, error)
 	// GetThumbnail returns the derived file thumbnail.jpg, if it is a JPEG of up to 1 MiB. It is for previews in the console.
@@ -167,6 +171,16 @@ func (c *filesClient) ListFiles(ctx context.Context, in *ListFilesRequest, opts 
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(ListFilesResponse)
 	err := c.cc.Invoke(ctx, Files_ListFiles_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *filesClient) ListDamagedFiles(ctx context.Context, in *ListDamagedFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListFilesResponse)
+	err := c.cc.Invoke(ctx, Files_ListDamagedFiles_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -287,6 +301,9 @@ type FilesServer interface {
 	SignURLs(context.Context, *SignFileURLsRequest) (*SignFileURLsResponse, error)
 	// ListFiles lists the files of a space that match all given filters, newest first.
 	ListFiles(context.Context, *ListFilesRequest) (*ListFilesResponse, error)
+	// ListDamagedFiles reads the stored content of a space's files, newest first, and lists those whose content or derived files are
+	// missing or corrupt. Each call checks a limited amount of content, so a page before the last is often empty. It needs the role admin.
+	ListDamagedFiles(context.Context, *ListDamagedFilesRequest) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
 	GetFile(context.Context, *FileRequest) (*FileInfo, error)
 	// GetThumbnail returns the derived file thumbnail.jpg, if it is a JPEG of up to 1 MiB. It is for previews in the console.
@@ -341,6 +358,9 @@ func (UnimplementedFilesServer) SignURLs(context.Context, *SignFileURLsRequest) 
 }
 func (UnimplementedFilesServer) ListFiles(context.Context, *ListFilesRequest) (*ListFilesResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListFiles not implemented")
+}
+func (UnimplementedFilesServer) ListDamagedFiles(context.Context, *ListDamagedFilesRequest) (*ListFilesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListDamagedFiles not implemented")
 }
 func (UnimplementedFilesServer) GetFile(context.Context, *FileRequest) (*FileInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetFile not implemented")
@@ -530,6 +550,24 @@ func _Files_ListFiles_Handler(srv interface{}, ctx context.Context, dec func(int
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FilesServer).ListFiles(ctx, req.(*ListFilesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Files_ListDamagedFiles_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListDamagedFilesRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FilesServer).ListDamagedFiles(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Files_ListDamagedFiles_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FilesServer).ListDamagedFiles(ctx, req.(*ListDamagedFilesRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -734,6 +772,10 @@ var Files_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListFiles",
 			Handler:    _Files_ListFiles_Handler,
+		},
+		{
+			MethodName: "ListDamagedFiles",
+			Handler:    _Files_ListDamagedFiles_Handler,
 		},
 		{
 			MethodName: "GetFile",

@@ -122,7 +122,7 @@ func (s *service) ops() []serve.Op {
 	spaceOfRequest := (*pb.FileSpaceRequest).GetSpace
 	spaceInPath := func(r *http.Request) string { return r.PathValue("space") }
 	ops := []serve.Op{
-		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.spaces.Put), (*pb.FileSpace).GetSpace).WithAuditDiff(getSpace),
+		serve.On(serve.Handled("PutSpace", 0, serve.Admin, serve.ConfigChange, s.putSpace), (*pb.FileSpace).GetSpace).WithAuditDiff(getSpace),
 		serve.On(serve.Handled("GetSpace", 0, serve.Read, serve.Traffic, s.spaces.Get), spaceOfRequest),
 		serve.On(serve.Handled("DeleteSpace", 0, serve.Admin, serve.ConfigChange, s.deleteSpace), (*pb.DeleteFileSpaceRequest).GetSpace).WithAuditDiff(getSpace),
 		serve.Handled("ListSpaces", 0, serve.Read, serve.Traffic, s.spaces.List).Filtered(),
@@ -131,6 +131,7 @@ func (s *service) ops() []serve.Op {
 		serve.On(serve.Handled("SignURLs", 0, serve.Read, serve.DataRead, s.signURLs), (*pb.SignFileURLsRequest).GetSpace),
 		serve.On(serve.Handled("ListFiles", 0, serve.Read, serve.DataRead, s.list), (*pb.ListFilesRequest).GetSpace),
 		serve.On(serve.Handled("RerunSpaceStep", 0, serve.Admin, serve.DataChange, s.rerunSpaceStep), (*pb.RerunSpaceStepRequest).GetSpace).Since(machine.ReviewLevel),
+		serve.On(serve.Handled("ListDamagedFiles", 0, serve.Admin, serve.DataRead, s.listDamaged), (*pb.ListDamagedFilesRequest).GetSpace),
 
 		// These requests contain a file id but no space, so the shard authorizes them against the file's space. It returns NotFound to other tenants,
 		// which hides whether the file exists.

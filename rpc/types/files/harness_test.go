@@ -50,6 +50,9 @@ type node struct {
 	caller      *access.Principal // principal of all requests; nil means no credential
 	service     *serve.Service
 
+	// bucketProxy, if set, handles the requests to the bucket. It can pass them on to s3.
+	bucketProxy atomic.Pointer[func(w http.ResponseWriter, r *http.Request, s3 http.Handler)]
+
 	mu        sync.Mutex
 	listeners map[string]*memnet.Listener // by address
 }
@@ -77,6 +80,10 @@ func (s setup) run(t *testing.T, test func(n *node)) {
 			n.serve("bucket.example:9000", http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 				if n.bucketFails.Load() {
 					w.WriteHeader(http.StatusForbidden)
+					return
+				}
+				if proxy := n.bucketProxy.Load(); proxy != nil {
+					(*proxy)(w, r, s3)
 					return
 				}
 				s3.ServeHTTP(w, r)

@@ -132,7 +132,7 @@ func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
 func checkStorageClass(c *check.Fields, class string) {
 	switch {
 	case class == "":
-	case class == "GLACIER" || class == "DEEP_ARCHIVE":
+	case strings.EqualFold(class, "GLACIER"), strings.EqualFold(class, "DEEP_ARCHIVE"):
 		c.Failf("objects of the storage_class %s cannot be read at once: use another, such as GLACIER_IR", class)
 	default:
 		c.Add(CheckLabel("storage_class", class))

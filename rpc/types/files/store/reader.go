@@ -81,18 +81,27 @@ func (r *Reader) Read(p []byte) (int, error) {
 
 // readPart reads from the part that contains the current offset.
 func (r *Reader) readPart(p []byte) (int, error) {
+	part, partOffset, err := r.currentPart()
+	if err != nil {
+		return 0, err
+	}
+	return r.download.Read(p, part.Blob, partOffset)
+}
+
+// currentPart returns the part that contains the current offset, and the position within it. It loads the part's page if necessary.
+func (r *Reader) currentPart() (_ *state.Part, partOffset int64, _ error) {
 	part, partOffset := r.locate()
 	if part == nil {
 		if err := r.loadPage(); err != nil {
-			return 0, err
+			return nil, 0, err
 		}
 		part, partOffset = r.locate()
 	}
 
 	if part == nil {
-		return 0, errGone
+		return nil, 0, errGone
 	}
-	return r.download.Read(p, part.Blob, partOffset)
+	return part, partOffset, nil
 }
 
 // locate returns the part that contains the current offset, and the position within it. It returns nil if the part is not in the

@@ -83,7 +83,7 @@ func New(c *cli.CLI) *cobra.Command {
 
 	space := newSpace(c)
 	space.AddCommand(newRerun(c))
-	cmd.AddCommand(space, newDecoder(c))
+	cmd.AddCommand(newDamaged(c), space, newDecoder(c))
 	cmd.Example = `  holdfast file put photos cat.jpg
   holdfast file list photos`
 	return cmd
