@@ -123,7 +123,7 @@ test-slow-real:
 	$(GO_TEST) -p 1 -count 1 $(SLOW_PACKAGES)
 
 .PHONY: test-clients test-console test-release
-test-clients: ## the real clients of Redis, OpenFeature, beanstalkd, Prometheus, OpenTelemetry, tus and Segment, and SeaweedFS, clamd, ffmpeg and DuckDB with real processes
+test-clients: ## the real clients of Redis, OpenFeature, beanstalkd, Prometheus, OpenTelemetry, tus and Segment, and SeaweedFS, clamd, ffmpeg, vips and DuckDB with real processes
 	cd cluster-tests/peers && $(GO_TEST) -count 1 ./...
 
 test-console: ## the console in Chromium

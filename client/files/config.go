@@ -56,8 +56,10 @@ type ImageSize struct {
 	Name string
 	// Width and Height are the maximum in pixels. 0 means no limit.
 	Width, Height uint32
-	// Format is PNG by default if Name ends with ".png", and otherwise JPEG.
+	// Format follows the extension of Name by default, and is otherwise JPEG.
 	Format ImageFormat
+	// Crop scales the image to cover Width and Height, which are both required, and then crops it around its center.
+	Crop bool
 }
 
 // ImageFormat is the encoding of a derived image.
@@ -67,6 +69,7 @@ type ImageFormat string
 const (
 	JPEG ImageFormat = "jpeg"
 	PNG  ImageFormat = "png"
+	WebP ImageFormat = "webp" // the worker needs libvips
 )
 
 // SpaceInfo describes a space.
@@ -114,7 +117,7 @@ func (c SpaceConfig) request(name string) (*filespb.FileSpace, error) {
 		WebhookPaused:  c.WebhookPaused,
 	}
 	for _, size := range c.Images {
-		req.Images = append(req.Images, &filespb.ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: string(size.Format)})
+		req.Images = append(req.Images, &filespb.ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: string(size.Format), Crop: size.Crop})
 	}
 
 	if c.TTL != nil {
@@ -156,7 +159,7 @@ func spaceInfoOf(space *filespb.FileSpace) *SpaceInfo {
 		WebhookPaused:  space.WebhookPaused,
 	}
 	for _, size := range space.Images {
-		config.Images = append(config.Images, ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: ImageFormat(size.Format)})
+		config.Images = append(config.Images, ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: ImageFormat(size.Format), Crop: size.Crop})
 	}
 	if space.ExpireDays != nil {
 		config.TTL = new(time.Duration(*space.ExpireDays) * day)

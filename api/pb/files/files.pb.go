@@ -234,8 +234,10 @@ type ImageSize struct {
 	// The maximum width and height in pixels. 0 means no limit.
 	Width  uint32 `protobuf:"varint,2,opt,name=width,proto3" json:"width,omitempty"`
 	Height uint32 `protobuf:"varint,3,opt,name=height,proto3" json:"height,omitempty"`
-	// jpeg or png. The default is png if the name ends with .png, and otherwise jpeg.
-	Format        string `protobuf:"bytes,4,opt,name=format,proto3" json:"format,omitempty"`
+	// jpeg, png or webp. The default follows the name's extension, and is otherwise jpeg. For webp, the worker needs libvips.
+	Format string `protobuf:"bytes,4,opt,name=format,proto3" json:"format,omitempty"`
+	// If true, the image is scaled to cover width and height, which are both required, and is then cropped around its center.
+	Crop          bool `protobuf:"varint,5,opt,name=crop,proto3" json:"crop,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -296,6 +298,13 @@ func (x *ImageSize) GetFormat() string {
 		return x.Format
 	}
 	return ""
+}
+
+func (x *ImageSize) GetCrop() bool {
+	if x != nil {
+		return x.Crop
+	}
+	return false
 }
 
 type FileSpaceRequest struct {
@@ -1561,8 +1570,9 @@ func (x *FileInfo) GetRetainUntil() *timestamppb.Timestamp {
 
 type FileThumbnail struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Empty if the file has no such thumbnail.
+	// At most one field is set, and none if the file has no such thumbnail.
 	Jpeg          []byte `protobuf:"bytes,1,opt,name=jpeg,proto3" json:"jpeg,omitempty"`
+	Webp          []byte `protobuf:"bytes,2,opt,name=webp,proto3" json:"webp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1600,6 +1610,13 @@ func (*FileThumbnail) Descriptor() ([]byte, []int) {
 func (x *FileThumbnail) GetJpeg() []byte {
 	if x != nil {
 		return x.Jpeg
+	}
+	return nil
+}
+
+func (x *FileThumbnail) GetWebp() []byte {
+	if x != nil {
+		return x.Webp
 	}
 	return nil
 }
@@ -2475,12 +2492,13 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x0e_storage_classB\x0e\n" +
 	"\f_expire_daysB\x0e\n" +
 	"\f_webhook_urlB\v\n" +
-	"\t_revision\"}\n" +
+	"\t_revision\"\x97\x01\n" +
 	"\tImageSize\x12\x18\n" +
 	"\x04name\x18\x01 \x01(\tB\x04\x88\xc3$\x01R\x04name\x12\x1a\n" +
 	"\x05width\x18\x02 \x01(\rB\x04\x88\xc3$\x01R\x05width\x12\x1c\n" +
 	"\x06height\x18\x03 \x01(\rB\x04\x88\xc3$\x01R\x06height\x12\x1c\n" +
-	"\x06format\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x06format\".\n" +
+	"\x06format\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x06format\x12\x18\n" +
+	"\x04crop\x18\x05 \x01(\bB\x04\x88\xc3$\x01R\x04crop\".\n" +
 	"\x10FileSpaceRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\"h\n" +
 	"\x16DeleteFileSpaceRequest\x12\x1a\n" +
@@ -2590,9 +2608,10 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\fretain_until\x18\x15 \x01(\v2\x1a.google.protobuf.TimestampR\vretainUntil\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"#\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"7\n" +
 	"\rFileThumbnail\x12\x12\n" +
-	"\x04jpeg\x18\x01 \x01(\fR\x04jpeg\"w\n" +
+	"\x04jpeg\x18\x01 \x01(\fR\x04jpeg\x12\x12\n" +
+	"\x04webp\x18\x02 \x01(\fR\x04webp\"w\n" +
 	"\bFileStep\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +

@@ -68,7 +68,7 @@ type FilesClient interface {
 	ListDamagedFiles(ctx context.Context, in *ListDamagedFilesRequest, opts ...grpc.CallOption) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
 	GetFile(ctx context.Context, in *FileRequest, opts ...grpc.CallOption) (*FileInfo, error)
-	// GetThumbnail returns the derived file thumbnail.jpg, if it is a JPEG of up to 1 MiB. It is for previews in the console.
+	// GetThumbnail returns thumbnail.webp or else thumbnail.jpg, if it is a WebP or JPEG of up to 1 MiB. It is for previews in the console.
 	GetThumbnail(ctx context.Context, in *FileRequest, opts ...grpc.CallOption) (*FileThumbnail, error)
 	// UpdateFile replaces the given fields.
 	UpdateFile(ctx context.Context, in *UpdateFileRequest, opts ...grpc.CallOption) (*FileInfo, error)
@@ -306,7 +306,7 @@ type FilesServer interface {
 	ListDamagedFiles(context.Context, *ListDamagedFilesRequest) (*ListFilesResponse, error)
 	// GetFile returns the description of a file.
 	GetFile(context.Context, *FileRequest) (*FileInfo, error)
-	// GetThumbnail returns the derived file thumbnail.jpg, if it is a JPEG of up to 1 MiB. It is for previews in the console.
+	// GetThumbnail returns thumbnail.webp or else thumbnail.jpg, if it is a WebP or JPEG of up to 1 MiB. It is for previews in the console.
 	GetThumbnail(context.Context, *FileRequest) (*FileThumbnail, error)
 	// UpdateFile replaces the given fields.
 	UpdateFile(context.Context, *UpdateFileRequest) (*FileInfo, error)

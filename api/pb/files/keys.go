@@ -63,3 +63,11 @@ const MaxWords = 200
 
 // Thumbnail is the name of the derived file that the Image step always generates.
 const Thumbnail = "thumbnail.jpg"
+
+// WebPThumbnail is the name of the derived file that previews prefer to Thumbnail, if a space defines it.
+const WebPThumbnail = "thumbnail.webp"
+
+// IsPreview reports whether a derived file is a thumbnail that GetThumbnail can return.
+func IsPreview(name, contentType string) bool {
+	return (name == Thumbnail || name == WebPThumbnail) && (contentType == "image/jpeg" || contentType == "image/webp")
+}

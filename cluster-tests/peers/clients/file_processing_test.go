@@ -128,7 +128,7 @@ func TestImageStepRotatesThumbnailsAndRejectsBombs(t *testing.T) {
 	if narrow, err := png.DecodeConfig(bytes.NewReader(download(t, p.api, f.ID, &files.OpenOptions{Derived: "narrow.png"}))); err != nil || narrow.Height != 100 {
 		t.Errorf("got %+v and %v, want a PNG of 50 × 100", narrow, err)
 	}
-	if f := p.process(decompressionBomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "50 megapixels") {
+	if f := p.process(decompressionBomb()); f.Size != 65 || len(f.Derived) > 0 || !strings.Contains(f.Steps[0].Reason, "200 megapixels") {
 		t.Errorf("got %+v, want no thumbnail and a reason", f)
 	}
 

@@ -59,9 +59,9 @@ func badgeClass(state string) string {
 	return ""
 }
 
-// hasPreview reports whether a file has a JPEG thumbnail, is not rejected, and either passed its virus scan or does not need one.
+// hasPreview reports whether a file has a WebP or JPEG thumbnail, is not rejected, and either passed its virus scan or does not need one.
 func hasPreview(f *pb.FileInfo) bool {
-	isThumbnail := func(d *pb.DerivedFile) bool { return d.Name == pb.Thumbnail && d.ContentType == "image/jpeg" }
+	isThumbnail := func(d *pb.DerivedFile) bool { return pb.IsPreview(d.Name, d.ContentType) }
 	return f.State != pb.Refused && (f.Scan == "" || f.Scan == pb.Clean) && slices.ContainsFunc(f.Derived, isThumbnail)
 }
 
@@ -101,10 +101,13 @@ func showFile(r *page.Request) (any, error) {
 	return page.Load(r, api(r).GetFile, &pb.FileRequest{FileId: r.Get("id")})
 }
 
-// preview serves a thumbnail. Thumbnails are the only file content that the console serves, always as image/jpeg, so a browser can
-// never run an upload as a console page.
+// preview serves a thumbnail. Thumbnails are the only file content that the console serves, always with a fixed image type, so a
+// browser can never run an upload as a console page.
 func preview(r *page.Request) (any, error) {
 	thumbnail, err := api(r).GetThumbnail(r.Context(), &pb.FileRequest{FileId: r.Get("id")})
+	if webp := thumbnail.GetWebp(); len(webp) > 0 {
+		return page.File{Type: "image/webp", Data: webp}, err
+	}
 	return page.File{Type: "image/jpeg", Data: thumbnail.GetJpeg()}, err
 }
 

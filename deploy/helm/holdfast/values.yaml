@@ -48,7 +48,7 @@ fileWorker:
   replicas: 0
   # Existing Secret whose file api.key has a key with the grants admin:files and write:queues:files. Default: RELEASE-file-worker.
   secretName: ""
-  # An image that also has ffmpeg and pdftotext, for the video and text steps. Default: the image of the nodes.
+  # An image that also has vips, ffmpeg and pdftotext, for the image, video and text steps. Default: the image of the nodes.
   image: ""
   # For example: [--clamd=clamav:3310]
   extraArgs: []

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -253,7 +254,7 @@ func (w *delayedHeaderWriter) sendHeader() error {
 	return nil
 }
 
-// thumbnail implements GetThumbnail. The response is empty unless the file has a JPEG thumbnail of at most maxThumbnailBytes.
+// thumbnail implements GetThumbnail. The response is empty unless the file has a WebP or JPEG thumbnail of at most maxThumbnailBytes.
 func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileThumbnail, error) {
 	ref, err := refTo(req.FileId, access.From(ctx), serve.Read)
 	if err != nil {
@@ -270,10 +271,17 @@ func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileT
 		return nil, serve.Errorf(serve.Conflict, "%v", err)
 	}
 
-	if d := machine.DerivedOf(f, pb.Thumbnail); d.GetContentType() != "image/jpeg" || d.Size > maxThumbnailBytes {
+	names := []string{pb.WebPThumbnail, pb.Thumbnail}
+	i := slices.IndexFunc(names, func(name string) bool {
+		d := machine.DerivedOf(f, name)
+		return pb.IsPreview(name, d.GetContentType()) && d.Size <= maxThumbnailBytes
+	})
+	if i < 0 {
 		return &pb.FileThumbnail{}, nil
 	}
-	if f, err = s.findDerived(ctx, f, pb.Thumbnail); err != nil {
+
+	isWebP := machine.DerivedOf(f, names[i]).ContentType == "image/webp"
+	if f, err = s.findDerived(ctx, f, names[i]); err != nil {
 		return nil, err
 	}
 	content, err := s.store.Open(ctx, f)
@@ -282,6 +290,9 @@ func (s *service) thumbnail(ctx context.Context, req *pb.FileRequest) (*pb.FileT
 	}
 	defer content.Close()
 
-	jpeg, err := io.ReadAll(content)
-	return &pb.FileThumbnail{Jpeg: jpeg}, err
+	data, err := io.ReadAll(content)
+	if isWebP {
+		return &pb.FileThumbnail{Webp: data}, err
+	}
+	return &pb.FileThumbnail{Jpeg: data}, err
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/gabriel-vasile/mimetype"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 	"github.com/holdfastdb/holdfast/rpc/serve/check"
@@ -113,20 +114,31 @@ func normalizeImages(c *check.Fields, images []*pb.ImageSize) {
 		c.Between("the width of an image", float64(size.Width), 0, maxPixels)
 		c.Between("the height of an image", float64(size.Height), 0, maxPixels)
 
-		if size.Format == "" && strings.HasSuffix(size.Name, ".png") {
-			size.Format = "png"
+		extension := path.Ext(size.Name)
+		size.Format = cmp.Or(size.Format, map[string]string{".png": "png", ".webp": "webp"}[extension], "jpeg")
+		c.Add(check.OneOf("the format of an image is", size.Format, "jpeg", "png", "webp"))
+		if slices.Contains([]string{".avif", ".gif", ".heic"}, extension) || (extension == ".webp" && size.Format != "webp") {
+			c.Failf("the image %.64s would have the format %.16s: change its extension", size.Name, size.Format)
 		}
 
-		size.Format = cmp.Or(size.Format, "jpeg")
-		c.Add(check.OneOf("the format of an image is", size.Format, "jpeg", "png"))
-		if slices.Contains([]string{".webp", ".avif", ".gif", ".heic"}, path.Ext(size.Name)) {
-			c.Failf("the image %.64s would be a JPEG or PNG: name it so", size.Name)
+		if size.Crop && (size.Width == 0 || size.Height == 0) {
+			c.Failf("the image %.64s has crop, so it needs both width and height", size.Name)
 		}
 		if names[size.Name] {
 			c.Failf("images has %.64s twice", size.Name)
 		}
 		names[size.Name] = true
 	}
+}
+
+// checkImageLevel rejects WebP and cropping during a rolling upgrade, because an older node would drop or reject these settings the next
+// time that it changes the space.
+func checkImageLevel(node serve.Node, images []*pb.ImageSize) error {
+	isNew := func(size *pb.ImageSize) bool { return size.Crop || size.Format == "webp" }
+	if slices.ContainsFunc(images, isNew) && !serve.AllHaveLevel(node, fsm.FileReviewLevel) {
+		return fsm.ErrTooNew
+	}
+	return nil
 }
 
 func checkStorageClass(c *check.Fields, class string) {

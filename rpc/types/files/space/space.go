@@ -233,6 +233,9 @@ func (s *Set) applyRequest(ctx context.Context, req *pb.FileSpace, old *pb.Store
 	if err := cmp.Or(normalize(stored.Space), s.checkSteps(ctx, stored.Space, old.GetSpace())); err != nil {
 		return nil, err
 	}
+	if err := checkImageLevel(s.env.Node, stored.Space.Images); err != nil {
+		return nil, err
+	}
 	if req.QuotaBytes != nil {
 		stored.Space.QuotaBytes = new(cmp.Or(*req.QuotaBytes, noQuota))
 	}

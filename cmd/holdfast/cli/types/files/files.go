@@ -103,7 +103,7 @@ func newSpace(c *cli.CLI) *cobra.Command {
 				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes; 0 for no limit (default 20 GiB; 1 TiB with a bucket)",
 				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
 				"required_steps as required-step": "step that a file must pass before it is served; repeatable",
-				"images as image":                 "derived image, as name=NAME,width=PIXELS,height=PIXELS; repeatable", "serve_unscanned": "serve files that the scanner could not check",
+				"images as image":                 "derived image, as name=NAME,width=PIXELS,height=PIXELS,format=jpeg|png|webp,crop=true; repeatable", "serve_unscanned": "serve files that the scanner could not check",
 				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
 				"expire_days": "delete new files after this many days", "webhook_url": "URL that receives the events file.ready, file.refused and file.deleted",
 				"clear": "list to empty: types, steps, required_steps or images", "revision": cli.RevisionHelp,

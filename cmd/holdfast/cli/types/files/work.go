@@ -25,11 +25,14 @@ func newWorker(c *cli.CLI) *cobra.Command {
 It decodes untrusted uploads, so run it separately from the nodes, with a memory limit.
 
 Its key needs the grants admin:files and write:queues:files. The step video needs ffmpeg and ffprobe, and text needs pdftotext
-for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for another worker.`,
+for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for another worker.
+
+The step image uses vips (libvips 8.13 or later) if it is installed. Without it, the step reads only JPEG, PNG and GIF, and
+writes only JPEG and PNG.`,
 		Example: "  holdfast file worker --clamd 127.0.0.1:3310",
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			if cfg.Concurrency < 1 || cfg.ScanLimit < 1 || cfg.TimeLimit <= 0 {
-				return cli.UsageErrorf("--concurrency, --scan-limit and --time-limit must be positive")
+			if cfg.Concurrency < 1 || cfg.MaxMegapixels < 1 || cfg.ScanLimit < 1 || cfg.TimeLimit <= 0 {
+				return cli.UsageErrorf("--concurrency, --max-megapixels, --scan-limit and --time-limit must be positive")
 			}
 
 			ctx, stop := context.WithCancel(cmd.Context())
@@ -65,6 +68,7 @@ for PDFs. Without them, these steps are skipped. Without --clamd, scans wait for
 	cli.AllowEmpty(cmd, "clamd")
 	f.Int64Var(&cfg.ScanLimit, "scan-limit", 25_000_000, "size in bytes above which a file is not scanned; at most MaxFileSize of clamd")
 	f.IntVar(&cfg.Concurrency, "concurrency", 2, "number of files that each step processes at a time; an image gets up to 2 GiB")
+	f.IntVar(&cfg.MaxMegapixels, "max-megapixels", 200, "size in millions of pixels above which the step image fails")
 	f.DurationVar(&cfg.TimeLimit, "time-limit", time.Hour, "time after which a step fails")
 	f.BoolVar(&stopOnStdinEOF, "until-input-ends", false, "stop when standard input is closed")
 	_ = f.MarkHidden("until-input-ends") // fails only for an unknown flag
@@ -78,6 +82,6 @@ const decoderName = "decode-image"
 func newDecoder(c *cli.CLI) *cobra.Command {
 	return &cobra.Command{
 		Use: decoderName, Short: "Decode one image for holdfast file worker", Example: "  holdfast file " + decoderName, Args: cobra.NoArgs, Hidden: true,
-		RunE: func(*cobra.Command, []string) error { return worker.DecodeImage(c.Stdout) },
+		RunE: func(cmd *cobra.Command, _ []string) error { return worker.DecodeImage(cmd.Context(), c.Stdout) },
 	}
 }

@@ -1,94 +1,84 @@
 package worker
 
 import (
-	"bytes"
 	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"image"
-	"image/color"
-	"image/draw"
-	"image/gif"
-	"image/jpeg"
-	"image/png"
 	"io"
-	"math"
 	"os"
 	"path/filepath"
 	"runtime/debug"
 	"slices"
 	"strconv"
+	"strings"
 	"syscall"
 	"time"
 
 	"github.com/bep/imagemeta"
-	"github.com/kovidgoyal/imaging"
-	"golang.org/x/image/bmp"
-	"golang.org/x/image/tiff"
-	"golang.org/x/image/webp"
+	"github.com/gabriel-vasile/mimetype"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/client/files"
 )
 
 const (
-	maxPixels     = 50_000_000
 	maxImageBytes = 200 << 20
-	thumbnailSide = 256 // pixels
-	jpegQuality   = 85
-	maxSide       = 65_535 // in pixels; bounds the memory that resizing allocates per column
-	// decoderTimeout and decoderMemoryLimit (in bytes) bound an image decoder process. maxOutput is the maximum number of bytes of
-	// metadata that are read from a decoder process or from ffprobe.
-	decoderTimeout, decoderMemoryLimit, maxOutput = 2 * time.Minute, 2 << 30, 64 << 10
+	maxSide       = 65_500 // pixels; the limit of libjpeg, which also bounds the memory that resizing allocates per column
+	thumbnailSide = 256    // pixels
+	quality       = 85     // of JPEG and WebP output, from 1 to 100
+
+	// decoderTimeout and decoderMemoryLimit (in bytes) bound a decoder process and the programs that it runs.
+	decoderTimeout     = 2 * time.Minute
+	decoderMemoryLimit = 2 << 30
+	// maxOutput is the maximum number of bytes that are read from a decoder process, vipsheader or ffprobe.
+	maxOutput = 64 << 10
 )
 
-// imageFormat holds the decoders for one content type. They decode only the first frame, because an animation could have any number of
-// frames.
-type imageFormat struct {
-	header func(io.Reader) (image.Config, error)
-	decode func(io.Reader) (image.Image, error)
-	// meta is the format in which to read EXIF tags, or imagemeta.ImageFormatAuto if the content type has no EXIF.
-	meta imagemeta.ImageFormat
+// inputFormat describes a content type that the image step accepts.
+type inputFormat struct {
+	// loader is the name of the libvips loader.
+	loader string
+	// exif is the container from which to read EXIF tags, or imagemeta.ImageFormatAuto if the format has none.
+	exif imagemeta.ImageFormat
+	// isBuiltIn is true if the worker can decode the format without libvips.
+	isBuiltIn bool
 }
 
-func formatOf(contentType string) (_ imageFormat, isKnown bool) {
-	f, isKnown := map[string]imageFormat{
-		"image/jpeg": {jpeg.DecodeConfig, decodeJPEG, imagemeta.JPEG},
-		"image/png":  {png.DecodeConfig, png.Decode, imagemeta.PNG},
-		"image/apng": {png.DecodeConfig, png.Decode, imagemeta.PNG},
-		"image/gif":  {gif.DecodeConfig, gif.Decode, imagemeta.ImageFormatAuto},
-		"image/webp": {webp.DecodeConfig, webp.Decode, imagemeta.WebP},
-		"image/tiff": {tiff.DecodeConfig, tiff.Decode, imagemeta.TIFF},
-		"image/bmp":  {bmp.DecodeConfig, bmp.Decode, imagemeta.ImageFormatAuto},
-	}[contentType]
-	return f, isKnown
-}
-
-// decodeJPEG decodes a JPEG and applies its color profile, because derived images do not keep the profile.
-func decodeJPEG(r io.Reader) (image.Image, error) {
-	var consumed bytes.Buffer
-	picture, err := imaging.Decode(io.TeeReader(r, &consumed), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
-	if err != nil { // the color profile may be corrupt, so retry without it
-		return jpeg.Decode(io.MultiReader(&consumed, r))
+func inputFormatOf(contentType string) (_ inputFormat, ok bool) {
+	switch contentType {
+	case "image/jpeg":
+		return inputFormat{"jpegload", imagemeta.JPEG, true}, true
+	case "image/png", "image/apng", "image/vnd.mozilla.apng":
+		return inputFormat{"pngload", imagemeta.PNG, true}, true
+	case "image/gif":
+		return inputFormat{"gifload", imagemeta.ImageFormatAuto, true}, true
+	case "image/webp":
+		return inputFormat{"webpload", imagemeta.WebP, false}, true
+	case "image/tiff":
+		return inputFormat{"tiffload", imagemeta.TIFF, false}, true
+	case "image/heic", "image/heic-sequence", "image/heif", "image/heif-sequence":
+		return inputFormat{"heifload", imagemeta.HEIF, false}, true
+	case "image/avif":
+		return inputFormat{"heifload", imagemeta.AVIF, false}, true
 	}
-	return picture, nil
+	return inputFormat{}, false
 }
 
 // decodeRequest is the worker's request to a decoder process.
 type decodeRequest struct {
-	ContentType string
-	Sizes       []files.ImageSize
+	Sizes         []files.ImageSize
+	MaxMegapixels int
 }
 
 // requestFileName is the file in the decoder's directory that contains the decodeRequest. derivedPrefix starts the name of each
 // derived file, so that it cannot collide with the request or the input.
-const requestFileName, derivedPrefix = "order.json", "derived-"
+const requestFileName, derivedPrefix = "request.json", "derived-"
 
 // convertImage implements the "image" processing step. It runs a decoder process, and uploads the resized images that the process writes.
 func convertImage(ctx context.Context, j *job) (*stepReport, error) {
-	if _, isKnown := formatOf(j.file.ContentType); !isKnown {
+	if _, ok := inputFormatOf(j.file.ContentType); !ok {
 		return newReport(files.Skipped, "the worker cannot decode %s", j.file.ContentType), nil
 	}
 	if j.file.Size > maxImageBytes {
@@ -100,7 +90,7 @@ func convertImage(ctx context.Context, j *job) (*stepReport, error) {
 		return nil, err
 	}
 
-	req := decodeRequest{j.file.ContentType, space.Images}
+	req := decodeRequest{space.Images, j.MaxMegapixels}
 	if !slices.ContainsFunc(req.Sizes, func(size files.ImageSize) bool { return size.Name == pb.Thumbnail }) {
 		req.Sizes = append(req.Sizes, files.ImageSize{Name: pb.Thumbnail, Width: thumbnailSide, Height: thumbnailSide})
 	}
@@ -113,96 +103,130 @@ func convertImage(ctx context.Context, j *job) (*stepReport, error) {
 	decodeCtx, cancel := context.WithTimeout(ctx, decoderTimeout)
 	defer cancel()
 
-	report := &stepReport{State: files.Done}
 	output, err := j.execute(decodeCtx, maxOutput, j.Decoder[0], j.Decoder[1:]...)
 	if decodeCtx.Err() != nil {
 		return newReport(files.Failed, "decoding took longer than %v", decoderTimeout), nil
 	}
 
-	if err := cmp.Or(err, json.Unmarshal(output, &report.Metadata)); err != nil {
+	var report stepReport
+	if err := cmp.Or(err, json.Unmarshal(output, &report)); err != nil {
 		return newReport(files.Failed, "%v", err), nil
 	}
+	if report.State != files.Done {
+		return &report, nil
+	}
 
+	// A size that the decoder skipped has no file. The report's reason names it.
 	for _, size := range req.Sizes {
-		if err := j.putDerived(ctx, size.Name); err != nil {
+		if err := j.putDerived(ctx, size.Name); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return nil, err
 		}
 	}
-	return report, nil
+	return &report, nil
 }
 
-// DecodeImage reads an image and a decodeRequest from the current directory, writes the derived images there, and prints the image's
-// metadata to out as JSON. It must run in its own process, so that a malicious image cannot exhaust the worker's memory or hang it.
-func DecodeImage(out io.Writer) error {
-	// Setrlimit fails only if the limit is already lower.
+// DecodeImage reads an image and a decodeRequest from the current directory, writes the derived images there, and prints the step's
+// report to out as JSON. It must run in its own process, so that a malicious image cannot exhaust the worker's memory or hang it.
+func DecodeImage(ctx context.Context, out io.Writer) error {
+	// vips inherits the limit. Setrlimit fails only if the limit is already lower.
 	_ = syscall.Setrlimit(syscall.RLIMIT_DATA, &syscall.Rlimit{Cur: decoderMemoryLimit, Max: decoderMemoryLimit})
 	debug.SetMemoryLimit(decoderMemoryLimit / 2)
 
 	var req decodeRequest
-	text, reqErr := os.ReadFile(requestFileName)
-	data, err := os.ReadFile(inputName)
-	if err := cmp.Or(reqErr, err, json.Unmarshal(text, &req)); err != nil {
+	text, err := os.ReadFile(requestFileName)
+	if err := cmp.Or(err, json.Unmarshal(text, &req)); err != nil {
 		return err
 	}
 
-	format, isKnown := formatOf(req.ContentType)
-	if !isKnown {
-		return fmt.Errorf("cannot decode %s", req.ContentType)
-	}
-
-	picture, metadata, err := format.load(data)
+	report, err := decode(ctx, req)
 	if err != nil {
-		return err
+		report = newReport(files.Failed, "%v", err)
+	}
+	return json.NewEncoder(out).Encode(report)
+}
+
+// imageDecoder resizes the input file. The implementations are libvips and the built-in decoder. Both use only the first frame, because
+// an animation could have any number of frames.
+type imageDecoder interface {
+	// dimensions returns the size in pixels after applying the EXIF orientation. It reads only the header.
+	dimensions() (width, height int)
+	// render writes an upright sRGB image without metadata to path.
+	render(ctx context.Context, size files.ImageSize, path string) error
+}
+
+// decode writes the derived images of the input file to the current directory.
+func decode(ctx context.Context, req decodeRequest) (*stepReport, error) {
+	// The content selects the decoder, because a file's name and declared type come from a client.
+	detected, err := mimetype.DetectFile(inputName)
+	if err != nil {
+		return nil, err
+	}
+	format, ok := inputFormatOf(detected.String())
+	if !ok {
+		return newReport(files.Skipped, "the worker cannot decode %s", detected), nil
 	}
 
+	metadata := readEXIF(format.exif)
+
+	var decoder imageDecoder
+	useVips := hasVips(ctx)
+	switch {
+	case useVips:
+		decoder, err = openVips(ctx, format.loader)
+	case format.isBuiltIn:
+		decoder, err = openBuiltIn(metadata["exif.Orientation"])
+	default:
+		return newReport(files.Skipped, "%s needs %s on the worker", detected, vipsRequirement), nil
+	}
+	if err != nil {
+		return nil, fmt.Errorf("cannot read the header of the image: %w", err)
+	}
+
+	width, height := decoder.dimensions()
+	if min(width, height) < 1 || max(width, height) > maxSide || float64(width*height)/1e6 > float64(req.MaxMegapixels) {
+		return nil, fmt.Errorf("the image has %d × %d pixels, but the maximum is %d megapixels (the worker's --max-megapixels) and %d pixels on a side",
+			width, height, req.MaxMegapixels, maxSide)
+	}
+	metadata["width"] = strconv.Itoa(width)
+	metadata["height"] = strconv.Itoa(height)
+
+	var skipped []string
 	for _, size := range req.Sizes {
-		encoded, err := render(picture, size)
-		if err := cmp.Or(err, os.WriteFile(derivedPrefix+size.Name, encoded, 0o600)); err != nil {
-			return fmt.Errorf("cannot make %s: %w", size.Name, err)
+		if size.Format == files.WebP && !useVips {
+			skipped = append(skipped, size.Name)
+			continue
+		}
+		if err := decoder.render(ctx, size, derivedPrefix+size.Name); err != nil {
+			return nil, fmt.Errorf("cannot make %s: %w", size.Name, err)
 		}
 	}
-	return json.NewEncoder(out).Encode(metadata)
+
+	report := &stepReport{State: files.Done}
+	if len(skipped) > 0 {
+		report = newReport(files.Done, "WebP output needs %s on the worker; skipped %s", vipsRequirement, strings.Join(skipped, ", "))
+	}
+	report.Metadata = metadata
+	return report, nil
 }
 
-// load decodes an image, applies its EXIF orientation, and returns it with its metadata.
-func (f imageFormat) load(data []byte) (image.Image, map[string]string, error) {
-	header, err := f.header(bytes.NewReader(data))
-	if err != nil {
-		return nil, nil, fmt.Errorf("cannot read the header of the image: %w", err)
-	}
-
-	if pixels := float64(header.Width) * float64(header.Height); pixels > maxPixels || pixels < 1 || max(header.Width, header.Height) > maxSide {
-		return nil, nil, fmt.Errorf("the image has %d × %d pixels, but the maximum is 50 megapixels and 65,535 on a side", header.Width, header.Height)
-	}
-
-	picture, err := f.decode(bytes.NewReader(data))
-	if err != nil {
-		return nil, nil, fmt.Errorf("cannot decode the image: %w", err)
-	}
-
-	if canvas := image.Rect(0, 0, header.Width, header.Height); picture.Bounds() != canvas { // a frame of a GIF may be smaller
-		padded := image.NewNRGBA(canvas)
-		draw.Draw(padded, picture.Bounds(), picture, picture.Bounds().Min, draw.Src)
-		picture = padded
-	}
-
-	metadata := readEXIF(data, f.meta)
-	picture = applyOrientation(picture, metadata["exif.Orientation"])
-	metadata["width"], metadata["height"] = strconv.Itoa(picture.Bounds().Dx()), strconv.Itoa(picture.Bounds().Dy())
-	return picture, metadata, nil
-}
-
-// readEXIF returns selected EXIF tags. It omits the GPS location, because everyone who can read the file sees the metadata.
-func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
+// readEXIF returns selected EXIF tags of the input file. It omits the GPS location, because every reader of the file sees the metadata.
+func readEXIF(format imagemeta.ImageFormat) map[string]string {
 	const maxValue = 100 // bytes
 	wanted := []string{"Orientation", "Make", "Model", "LensModel", "DateTimeOriginal", "ExposureTime", "FNumber", "ISO", "FocalLength"}
 	tags := make(map[string]string)
 
 	// Ignore errors: the image is still usable without its tags.
+	input, err := os.Open(inputName)
+	if err != nil {
+		return tags
+	}
+	defer input.Close()
+
 	_, _ = imagemeta.Decode(imagemeta.Options{
-		R: bytes.NewReader(data), ImageFormat: format, Sources: imagemeta.EXIF,
+		R: input, ImageFormat: format, Sources: imagemeta.EXIF,
 		HandleTag: func(tag imagemeta.TagInfo) error {
-			if slices.Contains(wanted, tag.Tag) {
+			// IFD1 describes the embedded preview, which may have a different orientation.
+			if slices.Contains(wanted, tag.Tag) && !strings.HasPrefix(tag.Namespace, "IFD1") {
 				tags["exif."+tag.Tag] = sanitizeText(fmt.Sprint(tag.Value), maxValue)
 			}
 			return nil
@@ -210,35 +234,4 @@ func readEXIF(data []byte, format imagemeta.ImageFormat) map[string]string {
 	})
 
 	return tags
-}
-
-// applyOrientation rotates or flips an image according to the value of its EXIF Orientation tag.
-func applyOrientation(picture image.Image, orientation string) image.Image {
-	rotate := map[string]func(image.Image) image.Image{
-		"2": imaging.FlipH, "3": imaging.Rotate180, "4": imaging.FlipV, "5": imaging.Transpose,
-		"6": imaging.Rotate270, "7": imaging.Transverse, "8": imaging.Rotate90,
-	}[orientation]
-	if rotate == nil {
-		return picture
-	}
-	return rotate(picture)
-}
-
-// render scales an image down to fit size, preserving its aspect ratio, and encodes it without metadata.
-func render(picture image.Image, size files.ImageSize) ([]byte, error) {
-	width, height := float64(picture.Bounds().Dx()), float64(picture.Bounds().Dy())
-	if scale := min(cmp.Or(float64(size.Width), width)/width, cmp.Or(float64(size.Height), height)/height); scale < 1 {
-		picture = imaging.Resize(picture, max(1, int(math.Round(width*scale))), max(1, int(math.Round(height*scale))), imaging.CatmullRom)
-	}
-
-	var out bytes.Buffer
-	if size.Format == files.PNG {
-		err := png.Encode(&out, picture)
-		return out.Bytes(), err
-	}
-
-	// JPEG has no alpha channel, so draw the image on white. Transparent areas would otherwise be black.
-	background := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
-	err := jpeg.Encode(&out, imaging.Overlay(background, picture, image.Point{}, 1), &jpeg.Options{Quality: jpegQuality})
-	return out.Bytes(), err
 }

@@ -12,6 +12,9 @@ import (
 	"github.com/holdfastdb/holdfast/client/files"
 )
 
+// maxFramePixels bounds the memory that ffmpeg allocates for one frame.
+const maxFramePixels = 50_000_000
+
 // demuxerOf returns the ffmpeg demuxer for a content type, or "" if the type is unsupported. The demuxer is chosen explicitly because,
 // with format autodetection, a crafted playlist could make ffmpeg read other files and URLs.
 func demuxerOf(contentType string) string {
@@ -36,7 +39,7 @@ func convertVideo(ctx context.Context, j *job) (*stepReport, error) {
 		return nil, err
 	}
 
-	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxPixels), "-f", demuxer, "-i", inputName}
+	input := []string{"-v", "error", "-protocol_whitelist", "file,pipe", "-max_pixels", strconv.Itoa(maxFramePixels), "-f", demuxer, "-i", inputName}
 	metadata, err := j.probe(ctx, input)
 	if err != nil {
 		return newReport(files.Failed, "%v", err), nil

@@ -17,6 +17,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -34,6 +35,8 @@ type Config struct {
 	// ScanLimit is the size of the largest file to scan, in bytes.
 	ScanLimit   int64
 	Concurrency int
+	// MaxMegapixels is the size of the largest image to decode, in millions of pixels.
+	MaxMegapixels int
 	// Decoder is the command line of a process that calls DecodeImage.
 	Decoder   []string
 	TimeLimit time.Duration // maximum duration of one processing step
@@ -196,13 +199,26 @@ func skipIfMissing(programs ...string) *stepReport {
 // execute runs a program in the job's directory, and returns up to limit bytes of its standard output.
 func (j *job) execute(ctx context.Context, limit int, program string, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, program, args...)
-	output := &prefixWriter{limit: limit}
-	stderr := &prefixWriter{limit: maxReason}
+	cmd.Dir = j.dir
 
 	// Do not pass the worker's environment, which may contain secrets.
-	cmd.Dir, cmd.Env, cmd.Stdout, cmd.Stderr = j.dir, []string{"PATH=" + os.Getenv("PATH")}, output, stderr
+	cmd.Env = []string{"PATH=" + os.Getenv("PATH")}
+
+	// Kill the whole process group on cancellation, because an image decoder runs vips as a child.
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
+	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGKILL) }
+	return capture(cmd, limit)
+}
+
+// capture runs cmd, and returns up to limit bytes of its standard output. An error includes the start of its standard error.
+func capture(cmd *exec.Cmd, limit int) ([]byte, error) {
+	output := &prefixWriter{limit: limit}
+	stderr := &prefixWriter{limit: maxReason}
+	cmd.Stdout = output
+	cmd.Stderr = stderr
+
 	if err := cmd.Run(); err != nil {
-		return nil, fmt.Errorf("%s: %w: %s", filepath.Base(program), err, stderr.kept.Bytes())
+		return nil, fmt.Errorf("%s: %w: %s", filepath.Base(cmd.Path), err, stderr.kept.Bytes())
 	}
 	return output.kept.Bytes(), nil
 }

@@ -1,0 +1,145 @@
+package worker
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"fmt"
+	"image"
+	"image/color"
+	"image/draw"
+	"image/gif"
+	"image/jpeg"
+	"image/png"
+	"io"
+	"math"
+	"os"
+	"slices"
+
+	"github.com/kovidgoyal/imaging"
+
+	"github.com/holdfastdb/holdfast/client/files"
+)
+
+// builtInDecoder is the imageDecoder for workers without libvips. It reads JPEG, PNG and GIF, writes JPEG and PNG, and holds the whole
+// image in memory.
+type builtInDecoder struct {
+	data        []byte
+	header      image.Config
+	format      string      // as returned by image.DecodeConfig
+	orientation string      // the value of the EXIF tag
+	picture     image.Image // nil until the first render
+}
+
+func openBuiltIn(orientation string) (*builtInDecoder, error) {
+	data, err := os.ReadFile(inputName)
+	if err != nil {
+		return nil, err
+	}
+
+	header, format, err := image.DecodeConfig(bytes.NewReader(data))
+	return &builtInDecoder{data: data, header: header, format: format, orientation: orientation}, err
+}
+
+// swapsSides reports whether an EXIF orientation exchanges width and height.
+func swapsSides(orientation string) bool {
+	return slices.Contains([]string{"5", "6", "7", "8"}, orientation)
+}
+
+func (d *builtInDecoder) dimensions() (width, height int) {
+	if swapsSides(d.orientation) {
+		return d.header.Height, d.header.Width
+	}
+	return d.header.Width, d.header.Height
+}
+
+func (d *builtInDecoder) render(_ context.Context, size files.ImageSize, path string) (err error) {
+	if d.picture == nil {
+		if d.picture, err = d.load(); err != nil {
+			return fmt.Errorf("cannot decode the image: %w", err)
+		}
+	}
+
+	// Rotate after resizing, which avoids a copy of the full image.
+	if swapsSides(d.orientation) {
+		size.Width, size.Height = size.Height, size.Width
+	}
+	picture := applyOrientation(resize(d.picture, size), d.orientation)
+
+	var out bytes.Buffer
+	if size.Format == files.PNG {
+		err = png.Encode(&out, picture)
+	} else {
+		// JPEG has no alpha channel, so draw the image on white. Transparent areas would otherwise be black.
+		background := imaging.New(picture.Bounds().Dx(), picture.Bounds().Dy(), color.White)
+		err = jpeg.Encode(&out, imaging.Overlay(background, picture, image.Point{}, 1), &jpeg.Options{Quality: quality})
+	}
+	if err != nil {
+		return err
+	}
+	return os.WriteFile(path, out.Bytes(), 0o600)
+}
+
+// load decodes the first frame and converts it to sRGB.
+func (d *builtInDecoder) load() (image.Image, error) {
+	switch d.format {
+	case "jpeg":
+		// Some cameras omit the end-of-image marker. A second marker is harmless.
+		return decodeWithProfile(append(d.data, 0xff, 0xd9), jpeg.Decode)
+	case "png":
+		return decodePNG(d.data)
+	}
+
+	frame, err := gif.Decode(bytes.NewReader(d.data))
+	if err != nil {
+		return nil, err
+	}
+
+	// A frame may be smaller than the canvas.
+	canvas := image.NewNRGBA(image.Rect(0, 0, d.header.Width, d.header.Height))
+	draw.Draw(canvas, frame.Bounds(), frame, frame.Bounds().Min, draw.Src)
+	return canvas, nil
+}
+
+// decodeWithProfile decodes an image and applies its color profile, because derived images do not keep the profile. If that fails, the
+// profile may be corrupt, so it retries with decodePlain.
+func decodeWithProfile(data []byte, decodePlain func(io.Reader) (image.Image, error)) (image.Image, error) {
+	picture, err := imaging.Decode(bytes.NewReader(data), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
+	if err != nil {
+		return decodePlain(bytes.NewReader(data))
+	}
+	return picture, nil
+}
+
+// resize scales an image down to fit size, or to cover it if size.Crop is set. It preserves the aspect ratio.
+func resize(picture image.Image, size files.ImageSize) image.Image {
+	width := float64(picture.Bounds().Dx())
+	height := float64(picture.Bounds().Dy())
+	scaleX := cmp.Or(float64(size.Width), width) / width
+	scaleY := cmp.Or(float64(size.Height), height) / height
+
+	scale := min(scaleX, scaleY)
+	if size.Crop {
+		scale = max(scaleX, scaleY)
+	}
+	if scale < 1 {
+		picture = imaging.Resize(picture, max(1, int(math.Round(width*scale))), max(1, int(math.Round(height*scale))), imaging.CatmullRom)
+	}
+
+	if size.Crop {
+		return imaging.CropCenter(picture, int(size.Width), int(size.Height))
+	}
+	return picture
+}
+
+// applyOrientation rotates or flips an image according to the value of its EXIF Orientation tag.
+func applyOrientation(picture image.Image, orientation string) image.Image {
+	rotate := map[string]func(image.Image) image.Image{
+		"2": imaging.FlipH, "3": imaging.Rotate180, "4": imaging.FlipV, "5": imaging.Transpose,
+		"6": imaging.Rotate270, "7": imaging.Transverse, "8": imaging.Rotate90,
+	}[orientation]
+	if rotate == nil {
+		return picture
+	}
+	return rotate(picture)
+}
