@@ -95,6 +95,13 @@ func TestEmptyFlagValueIsRejectedUnlessAllowed(t *testing.T) {
 	}
 }
 
+func TestZeroIsRejectedWhereItWouldMeanNoLimit(t *testing.T) {
+	shell.CheckExit(t, cli.ExitUsage, map[string]string{
+		"file ticket photos ann --max-bytes 0":  "--max-bytes is 0",
+		"file ticket photos ann --expires-in 0": "--expires-in is 0",
+	})
+}
+
 func TestMistypedCommandsPrintHint(t *testing.T) {
 	shell.CheckExit(t, cli.ExitUsage, map[string]string{
 		"queue lis": "did you mean list", "help queue nope": `unknown command "nope"`, "counter set c -5": "write -- before a negative number",

@@ -5,7 +5,10 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
+
+	"github.com/holdfastdb/holdfast/api/pb/options"
 )
 
 // allowEmptyAnnotation is the key of the flag annotation that AllowEmpty sets.
@@ -21,8 +24,8 @@ func AllowEmpty(cmd *cobra.Command, names ...string) {
 	}
 }
 
-// rejectEmpty returns an error if a flag was set to "", which would otherwise be treated as omitting the flag. This keeps an unset
-// shell variable from making a command change more than intended.
+// rejectEmpty returns an error if a flag was set to "" or to a forbidden 0, which would otherwise be treated as omitting the flag.
+// This keeps an unset shell variable from making a command change more than intended.
 func rejectEmpty(cmd *cobra.Command) (err error) {
 	if cmd.Parent() == cmd.Root() { // top-level commands such as start and dev validate their own flags
 		return nil
@@ -34,6 +37,9 @@ func rejectEmpty(cmd *cobra.Command) (err error) {
 		isShared := cmd.Root().PersistentFlags().Lookup(f.Name) == f
 		if isEmpty(f.Value) && !isShared && f.Annotations[allowEmptyAnnotation] == nil && !slices.Contains(exempt, f.Name) {
 			err = UsageErrorf("--%s is empty: give it a value, or leave it out", f.Name)
+		}
+		if isForbiddenZero(f.Value) {
+			err = UsageErrorf("--%s is 0: give it another value, or leave it out", f.Name)
 		}
 	})
 	return err
@@ -48,6 +54,15 @@ func isEmpty(value pflag.Value) bool {
 		return len(v.GetSlice()) == 0 || slices.Contains(v.GetSlice(), "")
 	}
 	return value.Type() == "string" && value.String() == ""
+}
+
+// isForbiddenZero reports whether a flag sets a field with the option nonzero to 0, which gRPC cannot tell from an absent field.
+func isForbiddenZero(value pflag.Value) bool {
+	f, ok := value.(*field)
+	if !ok || f.empty || f.message.Has(f.FieldDescriptor) {
+		return false
+	}
+	return proto.GetExtension(f.Options(), options.E_Nonzero).(bool)
 }
 
 // IfSet returns a pointer to value if the named flag is on the command line, and otherwise nil. It is for optional request fields.
