@@ -18,6 +18,8 @@ type SpaceConfig struct {
 	MaxBytes *int64
 	// QuotaBytes is the maximum total size of all files; 0 means no limit. The default is 20 GiB, or 1 TiB if the nodes have a bucket.
 	QuotaBytes *int64
+	// OwnerQuotaBytes is the maximum total size of one owner's files. The default of 0 means no limit.
+	OwnerQuotaBytes *int64
 	// ContentTypes are the allowed types, such as "application/pdf" or "image/*". If there are none, all types are allowed.
 	ContentTypes []string
 	// TTL is the time after which new files are deleted, in whole days. The default of 0 means never.
@@ -102,19 +104,20 @@ const (
 
 func (c SpaceConfig) request(name string) (*filespb.FileSpace, error) {
 	req := &filespb.FileSpace{
-		Space:          name,
-		MaxBytes:       c.MaxBytes,
-		QuotaBytes:     c.QuotaBytes,
-		Types:          c.ContentTypes,
-		StorageClass:   c.StorageClass,
-		Steps:          c.Steps,
-		RequiredSteps:  c.RequiredSteps,
-		ServeUnscanned: c.ServeUnscanned,
-		Public:         c.Public,
-		CdnUrl:         c.CDNURL,
-		WebhookUrl:     c.WebhookURL,
-		WebhookSecret:  c.WebhookSecret,
-		WebhookPaused:  c.WebhookPaused,
+		Space:           name,
+		MaxBytes:        c.MaxBytes,
+		QuotaBytes:      c.QuotaBytes,
+		OwnerQuotaBytes: c.OwnerQuotaBytes,
+		Types:           c.ContentTypes,
+		StorageClass:    c.StorageClass,
+		Steps:           c.Steps,
+		RequiredSteps:   c.RequiredSteps,
+		ServeUnscanned:  c.ServeUnscanned,
+		Public:          c.Public,
+		CdnUrl:          c.CDNURL,
+		WebhookUrl:      c.WebhookURL,
+		WebhookSecret:   c.WebhookSecret,
+		WebhookPaused:   c.WebhookPaused,
 	}
 	for _, size := range c.Images {
 		req.Images = append(req.Images, &filespb.ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: string(size.Format), Crop: size.Crop})
@@ -146,17 +149,18 @@ func (c SpaceConfig) request(name string) (*filespb.FileSpace, error) {
 
 func spaceInfoOf(space *filespb.FileSpace) *SpaceInfo {
 	config := SpaceConfig{
-		MaxBytes:       space.MaxBytes,
-		QuotaBytes:     space.QuotaBytes,
-		ContentTypes:   space.Types,
-		StorageClass:   space.StorageClass,
-		Steps:          space.Steps,
-		RequiredSteps:  space.RequiredSteps,
-		ServeUnscanned: space.ServeUnscanned,
-		Public:         space.Public,
-		CDNURL:         space.CdnUrl,
-		WebhookURL:     space.WebhookUrl,
-		WebhookPaused:  space.WebhookPaused,
+		MaxBytes:        space.MaxBytes,
+		QuotaBytes:      space.QuotaBytes,
+		OwnerQuotaBytes: space.OwnerQuotaBytes,
+		ContentTypes:    space.Types,
+		StorageClass:    space.StorageClass,
+		Steps:           space.Steps,
+		RequiredSteps:   space.RequiredSteps,
+		ServeUnscanned:  space.ServeUnscanned,
+		Public:          space.Public,
+		CDNURL:          space.CdnUrl,
+		WebhookURL:      space.WebhookUrl,
+		WebhookPaused:   space.WebhookPaused,
 	}
 	for _, size := range space.Images {
 		config.Images = append(config.Images, ImageSize{Name: size.Name, Width: size.Width, Height: size.Height, Format: ImageFormat(size.Format), Crop: size.Crop})

@@ -18,8 +18,12 @@ type Space struct {
 // Space returns a handle for a space, without calling the cluster. Create the space with [Service.ConfigureSpace].
 func (s *Service) Space(name string) *Space { return &Space{service: s, name: name} }
 
-// ListOptions select the files that match all given fields.
+// ListOptions select the files that match all given fields. An empty field is not a filter, so check that a user id is not empty
+// before using it as Owner.
 type ListOptions struct {
+	// Name is the whole file name, and NameContains a part of it. Both ignore case. Only Name has an index.
+	Name, NameContains string
+
 	Owner string
 	Tag   string
 	// ContentType is a type such as "image/png" or "image/*".
@@ -37,14 +41,16 @@ func (s *Space) List(ctx context.Context, opts *ListOptions) iter.Seq2[*File, er
 	o := valueOf(opts)
 	infos := conn.Pages("", func(token string) ([]*filespb.FileInfo, string, error) {
 		resp, err := s.service.api.ListFiles(ctx, &filespb.ListFilesRequest{
-			Space:     s.name,
-			Owner:     o.Owner,
-			Tag:       o.Tag,
-			Type:      o.ContentType,
-			Sha256:    o.SHA256,
-			Word:      o.Word,
-			PageSize:  o.PageSize,
-			PageToken: token,
+			Space:        s.name,
+			Name:         o.Name,
+			NameContains: o.NameContains,
+			Owner:        o.Owner,
+			Tag:          o.Tag,
+			Type:         o.ContentType,
+			Sha256:       o.SHA256,
+			Word:         o.Word,
+			PageSize:     o.PageSize,
+			PageToken:    token,
 		})
 		return resp.GetFiles(), resp.GetNextPageToken(), err
 	})
@@ -70,6 +76,27 @@ func (s *Space) ListDamaged(ctx context.Context, opts *ListDamagedOptions) iter.
 // GetUsage returns a [filespb.FileUsage] with what the space stores, and its daily uploads of the last 30 days.
 func (s *Space) GetUsage(ctx context.Context) (*filespb.FileUsage, error) {
 	return s.service.api.GetUsage(ctx, &filespb.FileSpaceRequest{Space: s.name})
+}
+
+// OwnerUsage is what one owner stores in a space.
+type OwnerUsage struct {
+	// Files and Bytes are the number and total size of the completely uploaded files.
+	Files, Bytes int64
+	// Uploading is the number of unfinished uploads.
+	Uploading int64
+	// UsedBytes counts against QuotaBytes. It is Bytes plus the declared lengths of unfinished uploads.
+	UsedBytes int64
+	// QuotaBytes is the space's OwnerQuotaBytes. 0 means no limit.
+	QuotaBytes int64
+}
+
+// GetOwnerUsage returns what one owner stores in the space. It is zero for an owner without files.
+func (s *Space) GetOwnerUsage(ctx context.Context, owner string) (*OwnerUsage, error) {
+	u, err := s.service.api.GetOwnerUsage(ctx, &filespb.FileOwnerRequest{Space: s.name, Owner: owner})
+	if err != nil {
+		return nil, err
+	}
+	return &OwnerUsage{Files: u.Files, Bytes: u.Bytes, Uploading: u.Uploading, UsedBytes: u.UsedBytes, QuotaBytes: u.QuotaBytes}, nil
 }
 
 // Ticket is a short-lived signed token for one user's browser.

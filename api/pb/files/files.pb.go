@@ -31,9 +31,12 @@ type FileSpace struct {
 	Space string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
 	// The maximum file size. The default is 10 GiB.
 	MaxBytes *int64 `protobuf:"varint,2,opt,name=max_bytes,json=maxBytes,proto3,oneof" json:"max_bytes,omitempty"`
-	// The maximum total size of all files and of the declared lengths of unfinished uploads; 0 means no limit. The default is 20 GiB,
+	// The maximum total size of all files, including unfinished uploads; 0 means no limit. The default is 20 GiB,
 	// or 1 TiB if the nodes have a bucket. With a bucket, a space created before feature level 14 has no default quota.
 	QuotaBytes *int64 `protobuf:"varint,3,opt,name=quota_bytes,json=quotaBytes,proto3,oneof" json:"quota_bytes,omitempty"`
+	// The maximum total size of one owner's files, including the declared lengths of unfinished uploads. The default of 0 means no
+	// limit. It does not apply to derived files, or to files without an owner.
+	OwnerQuotaBytes *int64 `protobuf:"varint,16,opt,name=owner_quota_bytes,json=ownerQuotaBytes,proto3,oneof" json:"owner_quota_bytes,omitempty"`
 	// The allowed types, such as application/pdf or image/*. None means all.
 	Types []string `protobuf:"bytes,4,rep,name=types,proto3" json:"types,omitempty"`
 	// The processing steps for each new file: scan, image, video, text, or custom steps that your own workers run.
@@ -117,6 +120,13 @@ func (x *FileSpace) GetMaxBytes() int64 {
 func (x *FileSpace) GetQuotaBytes() int64 {
 	if x != nil && x.QuotaBytes != nil {
 		return *x.QuotaBytes
+	}
+	return 0
+}
+
+func (x *FileSpace) GetOwnerQuotaBytes() int64 {
+	if x != nil && x.OwnerQuotaBytes != nil {
+		return *x.OwnerQuotaBytes
 	}
 	return 0
 }
@@ -558,8 +568,8 @@ type FileUsage struct {
 	Days []*FileDay `protobuf:"bytes,4,rep,name=days,proto3" json:"days,omitempty"`
 	// The number of uploads that are unfinished or waiting to be concatenated.
 	Uploading int64 `protobuf:"varint,5,opt,name=uploading,proto3" json:"uploading,omitempty"`
-	// The size that counts against the quota: bytes, plus derived files, plus the declared lengths of the uploads counted in
-	// uploading.
+	// The size that counts against the quota: bytes, plus derived files, plus the uploads counted in uploading. An upload with an
+	// owner counts with the bytes received, and any other with its declared length.
 	UsedBytes int64 `protobuf:"varint,6,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
 	// 0 means no limit.
 	QuotaBytes int64 `protobuf:"varint,7,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
@@ -656,6 +666,138 @@ func (x *FileUsage) GetPendingDeletionBytes() int64 {
 	return 0
 }
 
+type FileOwnerRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Space         string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileOwnerRequest) Reset() {
+	*x = FileOwnerRequest{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileOwnerRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileOwnerRequest) ProtoMessage() {}
+
+func (x *FileOwnerRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileOwnerRequest.ProtoReflect.Descriptor instead.
+func (*FileOwnerRequest) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *FileOwnerRequest) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *FileOwnerRequest) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
+type FileOwnerUsage struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The number and total size of the owner's completely uploaded files.
+	Files int64 `protobuf:"varint,1,opt,name=files,proto3" json:"files,omitempty"`
+	Bytes int64 `protobuf:"varint,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	// The number of uploads that are unfinished or waiting to be concatenated.
+	Uploading int64 `protobuf:"varint,3,opt,name=uploading,proto3" json:"uploading,omitempty"`
+	// The size that counts against the owner's quota: bytes, plus the declared lengths of the uploads counted in uploading.
+	UsedBytes int64 `protobuf:"varint,4,opt,name=used_bytes,json=usedBytes,proto3" json:"used_bytes,omitempty"`
+	// The space's owner_quota_bytes. 0 means no limit.
+	QuotaBytes    int64 `protobuf:"varint,5,opt,name=quota_bytes,json=quotaBytes,proto3" json:"quota_bytes,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *FileOwnerUsage) Reset() {
+	*x = FileOwnerUsage{}
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *FileOwnerUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*FileOwnerUsage) ProtoMessage() {}
+
+func (x *FileOwnerUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use FileOwnerUsage.ProtoReflect.Descriptor instead.
+func (*FileOwnerUsage) Descriptor() ([]byte, []int) {
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *FileOwnerUsage) GetFiles() int64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *FileOwnerUsage) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *FileOwnerUsage) GetUploading() int64 {
+	if x != nil {
+		return x.Uploading
+	}
+	return 0
+}
+
+func (x *FileOwnerUsage) GetUsedBytes() int64 {
+	if x != nil {
+		return x.UsedBytes
+	}
+	return 0
+}
+
+func (x *FileOwnerUsage) GetQuotaBytes() int64 {
+	if x != nil {
+		return x.QuotaBytes
+	}
+	return 0
+}
+
 type FileTypeUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Type          string                 `protobuf:"bytes,1,opt,name=type,proto3" json:"type,omitempty"`
@@ -667,7 +809,7 @@ type FileTypeUsage struct {
 
 func (x *FileTypeUsage) Reset() {
 	*x = FileTypeUsage{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -679,7 +821,7 @@ func (x *FileTypeUsage) String() string {
 func (*FileTypeUsage) ProtoMessage() {}
 
 func (x *FileTypeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[8]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -692,7 +834,7 @@ func (x *FileTypeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTypeUsage.ProtoReflect.Descriptor instead.
 func (*FileTypeUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{8}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *FileTypeUsage) GetType() string {
@@ -730,7 +872,7 @@ type FileDay struct {
 
 func (x *FileDay) Reset() {
 	*x = FileDay{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -742,7 +884,7 @@ func (x *FileDay) String() string {
 func (*FileDay) ProtoMessage() {}
 
 func (x *FileDay) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[9]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -755,7 +897,7 @@ func (x *FileDay) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileDay.ProtoReflect.Descriptor instead.
 func (*FileDay) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{9}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *FileDay) GetDay() string {
@@ -802,7 +944,7 @@ type FileTicketRequest struct {
 
 func (x *FileTicketRequest) Reset() {
 	*x = FileTicketRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -814,7 +956,7 @@ func (x *FileTicketRequest) String() string {
 func (*FileTicketRequest) ProtoMessage() {}
 
 func (x *FileTicketRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[10]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -827,7 +969,7 @@ func (x *FileTicketRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTicketRequest.ProtoReflect.Descriptor instead.
 func (*FileTicketRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *FileTicketRequest) GetSpace() string {
@@ -877,7 +1019,7 @@ type FileTicket struct {
 
 func (x *FileTicket) Reset() {
 	*x = FileTicket{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -889,7 +1031,7 @@ func (x *FileTicket) String() string {
 func (*FileTicket) ProtoMessage() {}
 
 func (x *FileTicket) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[11]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -902,7 +1044,7 @@ func (x *FileTicket) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileTicket.ProtoReflect.Descriptor instead.
 func (*FileTicket) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *FileTicket) GetTicket() string {
@@ -949,7 +1091,7 @@ type SignFileURLsRequest struct {
 
 func (x *SignFileURLsRequest) Reset() {
 	*x = SignFileURLsRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -961,7 +1103,7 @@ func (x *SignFileURLsRequest) String() string {
 func (*SignFileURLsRequest) ProtoMessage() {}
 
 func (x *SignFileURLsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[12]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -974,7 +1116,7 @@ func (x *SignFileURLsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignFileURLsRequest.ProtoReflect.Descriptor instead.
 func (*SignFileURLsRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SignFileURLsRequest) GetSpace() string {
@@ -1037,7 +1179,7 @@ type SignFileURLsResponse struct {
 
 func (x *SignFileURLsResponse) Reset() {
 	*x = SignFileURLsResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1049,7 +1191,7 @@ func (x *SignFileURLsResponse) String() string {
 func (*SignFileURLsResponse) ProtoMessage() {}
 
 func (x *SignFileURLsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[13]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1062,7 +1204,7 @@ func (x *SignFileURLsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SignFileURLsResponse.ProtoReflect.Descriptor instead.
 func (*SignFileURLsResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *SignFileURLsResponse) GetUrls() []string {
@@ -1089,6 +1231,10 @@ type ListFilesRequest struct {
 	Sha256 string `protobuf:"bytes,5,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	// A word that the text step has extracted.
 	Word string `protobuf:"bytes,6,opt,name=word,proto3" json:"word,omitempty"`
+	// The whole file name, ignoring case.
+	Name string `protobuf:"bytes,9,opt,name=name,proto3" json:"name,omitempty"`
+	// A part of the file name, ignoring case. It has no index, so one page examines at most 5,000 files of each shard.
+	NameContains string `protobuf:"bytes,10,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
 	// The default is 100, the maximum 1000.
 	PageSize uint32 `protobuf:"varint,7,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The next_page_token of the previous page.
@@ -1099,7 +1245,7 @@ type ListFilesRequest struct {
 
 func (x *ListFilesRequest) Reset() {
 	*x = ListFilesRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1111,7 +1257,7 @@ func (x *ListFilesRequest) String() string {
 func (*ListFilesRequest) ProtoMessage() {}
 
 func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[14]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1124,7 +1270,7 @@ func (x *ListFilesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesRequest.ProtoReflect.Descriptor instead.
 func (*ListFilesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{14}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *ListFilesRequest) GetSpace() string {
@@ -1169,6 +1315,20 @@ func (x *ListFilesRequest) GetWord() string {
 	return ""
 }
 
+func (x *ListFilesRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ListFilesRequest) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
+	}
+	return ""
+}
+
 func (x *ListFilesRequest) GetPageSize() uint32 {
 	if x != nil {
 		return x.PageSize
@@ -1186,7 +1346,7 @@ func (x *ListFilesRequest) GetPageToken() string {
 type ListFilesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Files []*FileInfo            `protobuf:"bytes,1,rep,name=files,proto3" json:"files,omitempty"`
-	// Empty on the last page. With several filters, a page before the last may be empty.
+	// Empty on the last page. A page before the last may be empty.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1194,7 +1354,7 @@ type ListFilesResponse struct {
 
 func (x *ListFilesResponse) Reset() {
 	*x = ListFilesResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1206,7 +1366,7 @@ func (x *ListFilesResponse) String() string {
 func (*ListFilesResponse) ProtoMessage() {}
 
 func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[15]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1219,7 +1379,7 @@ func (x *ListFilesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListFilesResponse.ProtoReflect.Descriptor instead.
 func (*ListFilesResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{15}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListFilesResponse) GetFiles() []*FileInfo {
@@ -1250,7 +1410,7 @@ type ListDamagedFilesRequest struct {
 
 func (x *ListDamagedFilesRequest) Reset() {
 	*x = ListDamagedFilesRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1422,7 @@ func (x *ListDamagedFilesRequest) String() string {
 func (*ListDamagedFilesRequest) ProtoMessage() {}
 
 func (x *ListDamagedFilesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[16]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1435,7 @@ func (x *ListDamagedFilesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListDamagedFilesRequest.ProtoReflect.Descriptor instead.
 func (*ListDamagedFilesRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListDamagedFilesRequest) GetSpace() string {
@@ -1308,7 +1468,7 @@ type FileRequest struct {
 
 func (x *FileRequest) Reset() {
 	*x = FileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1320,7 +1480,7 @@ func (x *FileRequest) String() string {
 func (*FileRequest) ProtoMessage() {}
 
 func (x *FileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[17]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1333,7 +1493,7 @@ func (x *FileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileRequest.ProtoReflect.Descriptor instead.
 func (*FileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *FileRequest) GetFileId() string {
@@ -1386,7 +1546,7 @@ type FileInfo struct {
 
 func (x *FileInfo) Reset() {
 	*x = FileInfo{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1398,7 +1558,7 @@ func (x *FileInfo) String() string {
 func (*FileInfo) ProtoMessage() {}
 
 func (x *FileInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[18]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1411,7 +1571,7 @@ func (x *FileInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileInfo.ProtoReflect.Descriptor instead.
 func (*FileInfo) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{18}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *FileInfo) GetFileId() string {
@@ -1579,7 +1739,7 @@ type FileThumbnail struct {
 
 func (x *FileThumbnail) Reset() {
 	*x = FileThumbnail{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1591,7 +1751,7 @@ func (x *FileThumbnail) String() string {
 func (*FileThumbnail) ProtoMessage() {}
 
 func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[19]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1604,7 +1764,7 @@ func (x *FileThumbnail) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileThumbnail.ProtoReflect.Descriptor instead.
 func (*FileThumbnail) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{19}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *FileThumbnail) GetJpeg() []byte {
@@ -1636,7 +1796,7 @@ type FileStep struct {
 
 func (x *FileStep) Reset() {
 	*x = FileStep{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1648,7 +1808,7 @@ func (x *FileStep) String() string {
 func (*FileStep) ProtoMessage() {}
 
 func (x *FileStep) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[20]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1661,7 +1821,7 @@ func (x *FileStep) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStep.ProtoReflect.Descriptor instead.
 func (*FileStep) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{20}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *FileStep) GetName() string {
@@ -1711,7 +1871,7 @@ type DerivedFile struct {
 
 func (x *DerivedFile) Reset() {
 	*x = DerivedFile{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1723,7 +1883,7 @@ func (x *DerivedFile) String() string {
 func (*DerivedFile) ProtoMessage() {}
 
 func (x *DerivedFile) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[21]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1736,7 +1896,7 @@ func (x *DerivedFile) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DerivedFile.ProtoReflect.Descriptor instead.
 func (*DerivedFile) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{21}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DerivedFile) GetName() string {
@@ -1789,7 +1949,7 @@ type UpdateFileRequest struct {
 
 func (x *UpdateFileRequest) Reset() {
 	*x = UpdateFileRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1801,7 +1961,7 @@ func (x *UpdateFileRequest) String() string {
 func (*UpdateFileRequest) ProtoMessage() {}
 
 func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[22]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1814,7 +1974,7 @@ func (x *UpdateFileRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use UpdateFileRequest.ProtoReflect.Descriptor instead.
 func (*UpdateFileRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{22}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *UpdateFileRequest) GetFileId() string {
@@ -1894,7 +2054,7 @@ type CreateFileShareRequest struct {
 
 func (x *CreateFileShareRequest) Reset() {
 	*x = CreateFileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1906,7 +2066,7 @@ func (x *CreateFileShareRequest) String() string {
 func (*CreateFileShareRequest) ProtoMessage() {}
 
 func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[23]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1919,7 +2079,7 @@ func (x *CreateFileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CreateFileShareRequest.ProtoReflect.Descriptor instead.
 func (*CreateFileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{23}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CreateFileShareRequest) GetFileId() string {
@@ -1953,7 +2113,7 @@ type FileShareRequest struct {
 
 func (x *FileShareRequest) Reset() {
 	*x = FileShareRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1965,7 +2125,7 @@ func (x *FileShareRequest) String() string {
 func (*FileShareRequest) ProtoMessage() {}
 
 func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[24]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1978,7 +2138,7 @@ func (x *FileShareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShareRequest.ProtoReflect.Descriptor instead.
 func (*FileShareRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{24}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *FileShareRequest) GetFileId() string {
@@ -2010,7 +2170,7 @@ type FileShare struct {
 
 func (x *FileShare) Reset() {
 	*x = FileShare{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2022,7 +2182,7 @@ func (x *FileShare) String() string {
 func (*FileShare) ProtoMessage() {}
 
 func (x *FileShare) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[25]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2035,7 +2195,7 @@ func (x *FileShare) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileShare.ProtoReflect.Descriptor instead.
 func (*FileShare) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{25}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *FileShare) GetShareId() string {
@@ -2093,7 +2253,7 @@ type FileStepReport struct {
 
 func (x *FileStepReport) Reset() {
 	*x = FileStepReport{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2105,7 +2265,7 @@ func (x *FileStepReport) String() string {
 func (*FileStepReport) ProtoMessage() {}
 
 func (x *FileStepReport) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[26]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2118,7 +2278,7 @@ func (x *FileStepReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use FileStepReport.ProtoReflect.Descriptor instead.
 func (*FileStepReport) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{26}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *FileStepReport) GetFileId() string {
@@ -2188,7 +2348,7 @@ type RerunFileStepRequest struct {
 
 func (x *RerunFileStepRequest) Reset() {
 	*x = RerunFileStepRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2200,7 +2360,7 @@ func (x *RerunFileStepRequest) String() string {
 func (*RerunFileStepRequest) ProtoMessage() {}
 
 func (x *RerunFileStepRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[27]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2213,7 +2373,7 @@ func (x *RerunFileStepRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunFileStepRequest.ProtoReflect.Descriptor instead.
 func (*RerunFileStepRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{27}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *RerunFileStepRequest) GetFileId() string {
@@ -2247,7 +2407,7 @@ type RerunSpaceStepRequest struct {
 
 func (x *RerunSpaceStepRequest) Reset() {
 	*x = RerunSpaceStepRequest{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2259,7 +2419,7 @@ func (x *RerunSpaceStepRequest) String() string {
 func (*RerunSpaceStepRequest) ProtoMessage() {}
 
 func (x *RerunSpaceStepRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[28]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2272,7 +2432,7 @@ func (x *RerunSpaceStepRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunSpaceStepRequest.ProtoReflect.Descriptor instead.
 func (*RerunSpaceStepRequest) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{28}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *RerunSpaceStepRequest) GetSpace() string {
@@ -2324,7 +2484,7 @@ type RerunSpaceStepResponse struct {
 
 func (x *RerunSpaceStepResponse) Reset() {
 	*x = RerunSpaceStepResponse{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2496,7 @@ func (x *RerunSpaceStepResponse) String() string {
 func (*RerunSpaceStepResponse) ProtoMessage() {}
 
 func (x *RerunSpaceStepResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[29]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2509,7 @@ func (x *RerunSpaceStepResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RerunSpaceStepResponse.ProtoReflect.Descriptor instead.
 func (*RerunSpaceStepResponse) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{29}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *RerunSpaceStepResponse) GetExamined() uint32 {
@@ -2391,7 +2551,7 @@ type StoredFileSpace struct {
 
 func (x *StoredFileSpace) Reset() {
 	*x = StoredFileSpace{}
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2563,7 @@ func (x *StoredFileSpace) String() string {
 func (*StoredFileSpace) ProtoMessage() {}
 
 func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_files_v1_files_proto_msgTypes[30]
+	mi := &file_holdfast_files_v1_files_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2576,7 @@ func (x *StoredFileSpace) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFileSpace.ProtoReflect.Descriptor instead.
 func (*StoredFileSpace) Descriptor() ([]byte, []int) {
-	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{30}
+	return file_holdfast_files_v1_files_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *StoredFileSpace) GetSpace() *FileSpace {
@@ -2458,33 +2618,35 @@ var File_holdfast_files_v1_files_proto protoreflect.FileDescriptor
 
 const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\n" +
-	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xfd\x06\n" +
+	"\x1dholdfast/files/v1/files.proto\x12\x11holdfast.files.v1\x1a\x1cgoogle/api/annotations.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x1eholdfast/v1/audit_option.proto\x1a holdfast/v1/nonzero_option.proto\x1a\x1eholdfast/v1/retry_option.proto\x1a#holdfast/webhooks/v1/delivery.proto\"\xca\a\n" +
 	"\tFileSpace\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12&\n" +
 	"\tmax_bytes\x18\x02 \x01(\x03B\x04\x88\xc3$\x01H\x00R\bmaxBytes\x88\x01\x01\x12*\n" +
 	"\vquota_bytes\x18\x03 \x01(\x03B\x04\x88\xc3$\x01H\x01R\n" +
-	"quotaBytes\x88\x01\x01\x12\x1a\n" +
+	"quotaBytes\x88\x01\x01\x125\n" +
+	"\x11owner_quota_bytes\x18\x10 \x01(\x03B\x04\x88\xc3$\x01H\x02R\x0fownerQuotaBytes\x88\x01\x01\x12\x1a\n" +
 	"\x05types\x18\x04 \x03(\tB\x04\x88\xc3$\x01R\x05types\x12\x1a\n" +
 	"\x05steps\x18\x05 \x03(\tB\x04\x88\xc3$\x01R\x05steps\x12+\n" +
 	"\x0erequired_steps\x18\x13 \x03(\tB\x04\x88\xc3$\x01R\rrequiredSteps\x124\n" +
 	"\x06images\x18\x06 \x03(\v2\x1c.holdfast.files.v1.ImageSizeR\x06images\x12,\n" +
-	"\x0fserve_unscanned\x18\a \x01(\bH\x02R\x0eserveUnscanned\x88\x01\x01\x12\x1b\n" +
-	"\x06public\x18\b \x01(\bH\x03R\x06public\x88\x01\x01\x12\"\n" +
-	"\acdn_url\x18\t \x01(\tB\x04\x88\xc3$\x05H\x04R\x06cdnUrl\x88\x01\x01\x12.\n" +
+	"\x0fserve_unscanned\x18\a \x01(\bH\x03R\x0eserveUnscanned\x88\x01\x01\x12\x1b\n" +
+	"\x06public\x18\b \x01(\bH\x04R\x06public\x88\x01\x01\x12\"\n" +
+	"\acdn_url\x18\t \x01(\tB\x04\x88\xc3$\x05H\x05R\x06cdnUrl\x88\x01\x01\x12.\n" +
 	"\rstorage_class\x18\n" +
-	" \x01(\tB\x04\x88\xc3$\x01H\x05R\fstorageClass\x88\x01\x01\x12*\n" +
-	"\vexpire_days\x18\v \x01(\rB\x04\x88\xc3$\x01H\x06R\n" +
+	" \x01(\tB\x04\x88\xc3$\x01H\x06R\fstorageClass\x88\x01\x01\x12*\n" +
+	"\vexpire_days\x18\v \x01(\rB\x04\x88\xc3$\x01H\aR\n" +
 	"expireDays\x88\x01\x01\x12*\n" +
-	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05H\aR\n" +
+	"\vwebhook_url\x18\f \x01(\tB\x04\x88\xc3$\x05H\bR\n" +
 	"webhookUrl\x88\x01\x01\x12%\n" +
 	"\x0ewebhook_secret\x18\r \x01(\tR\rwebhookSecret\x12%\n" +
 	"\x0ewebhook_paused\x18\x14 \x01(\bR\rwebhookPaused\x12%\n" +
-	"\brevision\x18\x15 \x01(\rB\x04\x88\xc3$\x01H\bR\brevision\x88\x01\x01\x12\x1a\n" +
+	"\brevision\x18\x15 \x01(\rB\x04\x88\xc3$\x01H\tR\brevision\x88\x01\x01\x12\x1a\n" +
 	"\x05clear\x18\x16 \x03(\tB\x04\x88\xc3$\x01R\x05clear\x12U\n" +
 	"\x10webhook_delivery\x18\x1e \x01(\v2$.holdfast.webhooks.v1.DeliveryStatusB\x04\x88\xc3$\aR\x0fwebhookDeliveryB\f\n" +
 	"\n" +
 	"_max_bytesB\x0e\n" +
-	"\f_quota_bytesB\x12\n" +
+	"\f_quota_bytesB\x14\n" +
+	"\x12_owner_quota_bytesB\x12\n" +
 	"\x10_serve_unscannedB\t\n" +
 	"\a_publicB\n" +
 	"\n" +
@@ -2523,7 +2685,18 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"used_bytes\x18\x06 \x01(\x03R\tusedBytes\x12\x1f\n" +
 	"\vquota_bytes\x18\a \x01(\x03R\n" +
 	"quotaBytes\x124\n" +
-	"\x16pending_deletion_bytes\x18\b \x01(\x03R\x14pendingDeletionBytes\"O\n" +
+	"\x16pending_deletion_bytes\x18\b \x01(\x03R\x14pendingDeletionBytes\"J\n" +
+	"\x10FileOwnerRequest\x12\x1a\n" +
+	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1a\n" +
+	"\x05owner\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x05owner\"\x9a\x01\n" +
+	"\x0eFileOwnerUsage\x12\x14\n" +
+	"\x05files\x18\x01 \x01(\x03R\x05files\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x03R\x05bytes\x12\x1c\n" +
+	"\tuploading\x18\x03 \x01(\x03R\tuploading\x12\x1d\n" +
+	"\n" +
+	"used_bytes\x18\x04 \x01(\x03R\tusedBytes\x12\x1f\n" +
+	"\vquota_bytes\x18\x05 \x01(\x03R\n" +
+	"quotaBytes\"O\n" +
 	"\rFileTypeUsage\x12\x12\n" +
 	"\x04type\x18\x01 \x01(\tR\x04type\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x03R\x05files\x12\x14\n" +
@@ -2558,14 +2731,17 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\x14SignFileURLsResponse\x12\x12\n" +
 	"\x04urls\x18\x01 \x03(\tR\x04urls\x129\n" +
 	"\n" +
-	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\xe4\x01\n" +
+	"expires_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\texpiresAt\"\x9d\x02\n" +
 	"\x10ListFilesRequest\x12\x1a\n" +
 	"\x05space\x18\x01 \x01(\tB\x04\x88\xc3$\x02R\x05space\x12\x1a\n" +
 	"\x05owner\x18\x02 \x01(\tB\x04\x88\xc3$\x03R\x05owner\x12\x10\n" +
 	"\x03tag\x18\x03 \x01(\tR\x03tag\x12\x18\n" +
 	"\x04type\x18\x04 \x01(\tB\x04\x88\xc3$\x01R\x04type\x12\x16\n" +
 	"\x06sha256\x18\x05 \x01(\tR\x06sha256\x12\x12\n" +
-	"\x04word\x18\x06 \x01(\tR\x04word\x12!\n" +
+	"\x04word\x18\x06 \x01(\tR\x04word\x12\x12\n" +
+	"\x04name\x18\t \x01(\tR\x04name\x12#\n" +
+	"\rname_contains\x18\n" +
+	" \x01(\tR\fnameContains\x12!\n" +
 	"\tpage_size\x18\a \x01(\rB\x04\x88\xc3$\x01R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\b \x01(\tR\tpageToken\"n\n" +
@@ -2686,14 +2862,15 @@ const file_holdfast_files_v1_files_proto_rawDesc = "" +
 	"\rsealed_secret\x18\x02 \x01(\fR\fsealedSecret\x12\x16\n" +
 	"\x06author\x18\x03 \x01(\tR\x06author\x12\x14\n" +
 	"\x05epoch\x18\x04 \x01(\tR\x05epoch\x12*\n" +
-	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xec\x11\n" +
+	"\x11has_default_quota\x18\x05 \x01(\bR\x0fhasDefaultQuota2\xfe\x12\n" +
 	"\x05Files\x12i\n" +
 	"\bPutSpace\x12\x1c.holdfast.files.v1.FileSpace\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x1b:\x01*\x1a\x16/api/v1/spaces/{space}\x12p\n" +
 	"\bGetSpace\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileSpace\"!\x82\xd3\xe4\x93\x02\x18\x12\x16/api/v1/spaces/{space}\x90\x02\x01\x12y\n" +
 	"\vDeleteSpace\x12).holdfast.files.v1.DeleteFileSpaceRequest\x1a\x1f.holdfast.files.v1.FileDeletion\"\x1e\x82\xd3\xe4\x93\x02\x18*\x16/api/v1/spaces/{space}\x12|\n" +
 	"\n" +
 	"ListSpaces\x12(.holdfast.files.v1.ListFileSpacesRequest\x1a).holdfast.files.v1.ListFileSpacesResponse\"\x19\x82\xd3\xe4\x93\x02\x10\x12\x0e/api/v1/spaces\x90\x02\x01\x12v\n" +
-	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x81\x01\n" +
+	"\bGetUsage\x12#.holdfast.files.v1.FileSpaceRequest\x1a\x1c.holdfast.files.v1.FileUsage\"'\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/usage\x90\x02\x01\x12\x8f\x01\n" +
+	"\rGetOwnerUsage\x12#.holdfast.files.v1.FileOwnerRequest\x1a!.holdfast.files.v1.FileOwnerUsage\"6\x82\xd3\xe4\x93\x02-\x12+/api/v1/spaces/{space}/owners/{owner}/usage\x90\x02\x01\x12\x81\x01\n" +
 	"\fCreateTicket\x12$.holdfast.files.v1.FileTicketRequest\x1a\x1d.holdfast.files.v1.FileTicket\",\x82\xd3\xe4\x93\x02#:\x01*\"\x1e/api/v1/spaces/{space}/tickets\x90\x02\x01\x12\x8d\x01\n" +
 	"\bSignURLs\x12&.holdfast.files.v1.SignFileURLsRequest\x1a'.holdfast.files.v1.SignFileURLsResponse\"0\x82\xd3\xe4\x93\x02':\x01*\"\"/api/v1/spaces/{space}/signed-urls\x90\x02\x01\x12\x83\x01\n" +
 	"\tListFiles\x12#.holdfast.files.v1.ListFilesRequest\x1a$.holdfast.files.v1.ListFilesResponse\"+\x98\xc3$\x01\x82\xd3\xe4\x93\x02\x1e\x12\x1c/api/v1/spaces/{space}/files\x90\x02\x01\x12\x99\x01\n" +
@@ -2723,7 +2900,7 @@ func file_holdfast_files_v1_files_proto_rawDescGZIP() []byte {
 	return file_holdfast_files_v1_files_proto_rawDescData
 }
 
-var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 34)
+var file_holdfast_files_v1_files_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*FileSpace)(nil),               // 0: holdfast.files.v1.FileSpace
 	(*ImageSize)(nil),               // 1: holdfast.files.v1.ImageSize
@@ -2733,95 +2910,99 @@ var file_holdfast_files_v1_files_proto_goTypes = []any{
 	(*ListFileSpacesResponse)(nil),  // 5: holdfast.files.v1.ListFileSpacesResponse
 	(*FileDeletion)(nil),            // 6: holdfast.files.v1.FileDeletion
 	(*FileUsage)(nil),               // 7: holdfast.files.v1.FileUsage
-	(*FileTypeUsage)(nil),           // 8: holdfast.files.v1.FileTypeUsage
-	(*FileDay)(nil),                 // 9: holdfast.files.v1.FileDay
-	(*FileTicketRequest)(nil),       // 10: holdfast.files.v1.FileTicketRequest
-	(*FileTicket)(nil),              // 11: holdfast.files.v1.FileTicket
-	(*SignFileURLsRequest)(nil),     // 12: holdfast.files.v1.SignFileURLsRequest
-	(*SignFileURLsResponse)(nil),    // 13: holdfast.files.v1.SignFileURLsResponse
-	(*ListFilesRequest)(nil),        // 14: holdfast.files.v1.ListFilesRequest
-	(*ListFilesResponse)(nil),       // 15: holdfast.files.v1.ListFilesResponse
-	(*ListDamagedFilesRequest)(nil), // 16: holdfast.files.v1.ListDamagedFilesRequest
-	(*FileRequest)(nil),             // 17: holdfast.files.v1.FileRequest
-	(*FileInfo)(nil),                // 18: holdfast.files.v1.FileInfo
-	(*FileThumbnail)(nil),           // 19: holdfast.files.v1.FileThumbnail
-	(*FileStep)(nil),                // 20: holdfast.files.v1.FileStep
-	(*DerivedFile)(nil),             // 21: holdfast.files.v1.DerivedFile
-	(*UpdateFileRequest)(nil),       // 22: holdfast.files.v1.UpdateFileRequest
-	(*CreateFileShareRequest)(nil),  // 23: holdfast.files.v1.CreateFileShareRequest
-	(*FileShareRequest)(nil),        // 24: holdfast.files.v1.FileShareRequest
-	(*FileShare)(nil),               // 25: holdfast.files.v1.FileShare
-	(*FileStepReport)(nil),          // 26: holdfast.files.v1.FileStepReport
-	(*RerunFileStepRequest)(nil),    // 27: holdfast.files.v1.RerunFileStepRequest
-	(*RerunSpaceStepRequest)(nil),   // 28: holdfast.files.v1.RerunSpaceStepRequest
-	(*RerunSpaceStepResponse)(nil),  // 29: holdfast.files.v1.RerunSpaceStepResponse
-	(*StoredFileSpace)(nil),         // 30: holdfast.files.v1.StoredFileSpace
-	nil,                             // 31: holdfast.files.v1.FileInfo.MetadataEntry
-	nil,                             // 32: holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	nil,                             // 33: holdfast.files.v1.FileStepReport.MetadataEntry
-	(*webhooks.DeliveryStatus)(nil), // 34: holdfast.webhooks.v1.DeliveryStatus
-	(*timestamppb.Timestamp)(nil),   // 35: google.protobuf.Timestamp
+	(*FileOwnerRequest)(nil),        // 8: holdfast.files.v1.FileOwnerRequest
+	(*FileOwnerUsage)(nil),          // 9: holdfast.files.v1.FileOwnerUsage
+	(*FileTypeUsage)(nil),           // 10: holdfast.files.v1.FileTypeUsage
+	(*FileDay)(nil),                 // 11: holdfast.files.v1.FileDay
+	(*FileTicketRequest)(nil),       // 12: holdfast.files.v1.FileTicketRequest
+	(*FileTicket)(nil),              // 13: holdfast.files.v1.FileTicket
+	(*SignFileURLsRequest)(nil),     // 14: holdfast.files.v1.SignFileURLsRequest
+	(*SignFileURLsResponse)(nil),    // 15: holdfast.files.v1.SignFileURLsResponse
+	(*ListFilesRequest)(nil),        // 16: holdfast.files.v1.ListFilesRequest
+	(*ListFilesResponse)(nil),       // 17: holdfast.files.v1.ListFilesResponse
+	(*ListDamagedFilesRequest)(nil), // 18: holdfast.files.v1.ListDamagedFilesRequest
+	(*FileRequest)(nil),             // 19: holdfast.files.v1.FileRequest
+	(*FileInfo)(nil),                // 20: holdfast.files.v1.FileInfo
+	(*FileThumbnail)(nil),           // 21: holdfast.files.v1.FileThumbnail
+	(*FileStep)(nil),                // 22: holdfast.files.v1.FileStep
+	(*DerivedFile)(nil),             // 23: holdfast.files.v1.DerivedFile
+	(*UpdateFileRequest)(nil),       // 24: holdfast.files.v1.UpdateFileRequest
+	(*CreateFileShareRequest)(nil),  // 25: holdfast.files.v1.CreateFileShareRequest
+	(*FileShareRequest)(nil),        // 26: holdfast.files.v1.FileShareRequest
+	(*FileShare)(nil),               // 27: holdfast.files.v1.FileShare
+	(*FileStepReport)(nil),          // 28: holdfast.files.v1.FileStepReport
+	(*RerunFileStepRequest)(nil),    // 29: holdfast.files.v1.RerunFileStepRequest
+	(*RerunSpaceStepRequest)(nil),   // 30: holdfast.files.v1.RerunSpaceStepRequest
+	(*RerunSpaceStepResponse)(nil),  // 31: holdfast.files.v1.RerunSpaceStepResponse
+	(*StoredFileSpace)(nil),         // 32: holdfast.files.v1.StoredFileSpace
+	nil,                             // 33: holdfast.files.v1.FileInfo.MetadataEntry
+	nil,                             // 34: holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	nil,                             // 35: holdfast.files.v1.FileStepReport.MetadataEntry
+	(*webhooks.DeliveryStatus)(nil), // 36: holdfast.webhooks.v1.DeliveryStatus
+	(*timestamppb.Timestamp)(nil),   // 37: google.protobuf.Timestamp
 }
 var file_holdfast_files_v1_files_proto_depIdxs = []int32{
 	1,  // 0: holdfast.files.v1.FileSpace.images:type_name -> holdfast.files.v1.ImageSize
-	34, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
+	36, // 1: holdfast.files.v1.FileSpace.webhook_delivery:type_name -> holdfast.webhooks.v1.DeliveryStatus
 	0,  // 2: holdfast.files.v1.ListFileSpacesResponse.spaces:type_name -> holdfast.files.v1.FileSpace
-	8,  // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
-	9,  // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
-	35, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
-	35, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
-	18, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
-	20, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
-	21, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
-	31, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
-	25, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
-	35, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
-	35, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
-	35, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
-	32, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
-	35, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
-	35, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
-	35, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
-	33, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
+	10, // 3: holdfast.files.v1.FileUsage.types:type_name -> holdfast.files.v1.FileTypeUsage
+	11, // 4: holdfast.files.v1.FileUsage.days:type_name -> holdfast.files.v1.FileDay
+	37, // 5: holdfast.files.v1.FileTicket.expires_at:type_name -> google.protobuf.Timestamp
+	37, // 6: holdfast.files.v1.SignFileURLsResponse.expires_at:type_name -> google.protobuf.Timestamp
+	20, // 7: holdfast.files.v1.ListFilesResponse.files:type_name -> holdfast.files.v1.FileInfo
+	22, // 8: holdfast.files.v1.FileInfo.steps:type_name -> holdfast.files.v1.FileStep
+	23, // 9: holdfast.files.v1.FileInfo.derived:type_name -> holdfast.files.v1.DerivedFile
+	33, // 10: holdfast.files.v1.FileInfo.metadata:type_name -> holdfast.files.v1.FileInfo.MetadataEntry
+	27, // 11: holdfast.files.v1.FileInfo.shares:type_name -> holdfast.files.v1.FileShare
+	37, // 12: holdfast.files.v1.FileInfo.created_at:type_name -> google.protobuf.Timestamp
+	37, // 13: holdfast.files.v1.FileInfo.expires_at:type_name -> google.protobuf.Timestamp
+	37, // 14: holdfast.files.v1.FileInfo.retain_until:type_name -> google.protobuf.Timestamp
+	34, // 15: holdfast.files.v1.UpdateFileRequest.metadata:type_name -> holdfast.files.v1.UpdateFileRequest.MetadataEntry
+	37, // 16: holdfast.files.v1.UpdateFileRequest.expires_at:type_name -> google.protobuf.Timestamp
+	37, // 17: holdfast.files.v1.UpdateFileRequest.retain_until:type_name -> google.protobuf.Timestamp
+	37, // 18: holdfast.files.v1.FileShare.expires_at:type_name -> google.protobuf.Timestamp
+	35, // 19: holdfast.files.v1.FileStepReport.metadata:type_name -> holdfast.files.v1.FileStepReport.MetadataEntry
 	0,  // 20: holdfast.files.v1.StoredFileSpace.space:type_name -> holdfast.files.v1.FileSpace
 	0,  // 21: holdfast.files.v1.Files.PutSpace:input_type -> holdfast.files.v1.FileSpace
 	2,  // 22: holdfast.files.v1.Files.GetSpace:input_type -> holdfast.files.v1.FileSpaceRequest
 	3,  // 23: holdfast.files.v1.Files.DeleteSpace:input_type -> holdfast.files.v1.DeleteFileSpaceRequest
 	4,  // 24: holdfast.files.v1.Files.ListSpaces:input_type -> holdfast.files.v1.ListFileSpacesRequest
 	2,  // 25: holdfast.files.v1.Files.GetUsage:input_type -> holdfast.files.v1.FileSpaceRequest
-	10, // 26: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
-	12, // 27: holdfast.files.v1.Files.SignURLs:input_type -> holdfast.files.v1.SignFileURLsRequest
-	14, // 28: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
-	16, // 29: holdfast.files.v1.Files.ListDamagedFiles:input_type -> holdfast.files.v1.ListDamagedFilesRequest
-	17, // 30: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
-	17, // 31: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
-	22, // 32: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
-	17, // 33: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
-	23, // 34: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
-	24, // 35: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
-	26, // 36: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
-	27, // 37: holdfast.files.v1.Files.RerunStep:input_type -> holdfast.files.v1.RerunFileStepRequest
-	28, // 38: holdfast.files.v1.Files.RerunSpaceStep:input_type -> holdfast.files.v1.RerunSpaceStepRequest
-	0,  // 39: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
-	0,  // 40: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
-	6,  // 41: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
-	5,  // 42: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
-	7,  // 43: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
-	11, // 44: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
-	13, // 45: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
-	15, // 46: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	15, // 47: holdfast.files.v1.Files.ListDamagedFiles:output_type -> holdfast.files.v1.ListFilesResponse
-	18, // 48: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
-	19, // 49: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
-	18, // 50: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
-	6,  // 51: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
-	25, // 52: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
-	6,  // 53: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
-	18, // 54: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
-	18, // 55: holdfast.files.v1.Files.RerunStep:output_type -> holdfast.files.v1.FileInfo
-	29, // 56: holdfast.files.v1.Files.RerunSpaceStep:output_type -> holdfast.files.v1.RerunSpaceStepResponse
-	39, // [39:57] is the sub-list for method output_type
-	21, // [21:39] is the sub-list for method input_type
+	8,  // 26: holdfast.files.v1.Files.GetOwnerUsage:input_type -> holdfast.files.v1.FileOwnerRequest
+	12, // 27: holdfast.files.v1.Files.CreateTicket:input_type -> holdfast.files.v1.FileTicketRequest
+	14, // 28: holdfast.files.v1.Files.SignURLs:input_type -> holdfast.files.v1.SignFileURLsRequest
+	16, // 29: holdfast.files.v1.Files.ListFiles:input_type -> holdfast.files.v1.ListFilesRequest
+	18, // 30: holdfast.files.v1.Files.ListDamagedFiles:input_type -> holdfast.files.v1.ListDamagedFilesRequest
+	19, // 31: holdfast.files.v1.Files.GetFile:input_type -> holdfast.files.v1.FileRequest
+	19, // 32: holdfast.files.v1.Files.GetThumbnail:input_type -> holdfast.files.v1.FileRequest
+	24, // 33: holdfast.files.v1.Files.UpdateFile:input_type -> holdfast.files.v1.UpdateFileRequest
+	19, // 34: holdfast.files.v1.Files.DeleteFile:input_type -> holdfast.files.v1.FileRequest
+	25, // 35: holdfast.files.v1.Files.CreateShare:input_type -> holdfast.files.v1.CreateFileShareRequest
+	26, // 36: holdfast.files.v1.Files.DeleteShare:input_type -> holdfast.files.v1.FileShareRequest
+	28, // 37: holdfast.files.v1.Files.ReportStep:input_type -> holdfast.files.v1.FileStepReport
+	29, // 38: holdfast.files.v1.Files.RerunStep:input_type -> holdfast.files.v1.RerunFileStepRequest
+	30, // 39: holdfast.files.v1.Files.RerunSpaceStep:input_type -> holdfast.files.v1.RerunSpaceStepRequest
+	0,  // 40: holdfast.files.v1.Files.PutSpace:output_type -> holdfast.files.v1.FileSpace
+	0,  // 41: holdfast.files.v1.Files.GetSpace:output_type -> holdfast.files.v1.FileSpace
+	6,  // 42: holdfast.files.v1.Files.DeleteSpace:output_type -> holdfast.files.v1.FileDeletion
+	5,  // 43: holdfast.files.v1.Files.ListSpaces:output_type -> holdfast.files.v1.ListFileSpacesResponse
+	7,  // 44: holdfast.files.v1.Files.GetUsage:output_type -> holdfast.files.v1.FileUsage
+	9,  // 45: holdfast.files.v1.Files.GetOwnerUsage:output_type -> holdfast.files.v1.FileOwnerUsage
+	13, // 46: holdfast.files.v1.Files.CreateTicket:output_type -> holdfast.files.v1.FileTicket
+	15, // 47: holdfast.files.v1.Files.SignURLs:output_type -> holdfast.files.v1.SignFileURLsResponse
+	17, // 48: holdfast.files.v1.Files.ListFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	17, // 49: holdfast.files.v1.Files.ListDamagedFiles:output_type -> holdfast.files.v1.ListFilesResponse
+	20, // 50: holdfast.files.v1.Files.GetFile:output_type -> holdfast.files.v1.FileInfo
+	21, // 51: holdfast.files.v1.Files.GetThumbnail:output_type -> holdfast.files.v1.FileThumbnail
+	20, // 52: holdfast.files.v1.Files.UpdateFile:output_type -> holdfast.files.v1.FileInfo
+	6,  // 53: holdfast.files.v1.Files.DeleteFile:output_type -> holdfast.files.v1.FileDeletion
+	27, // 54: holdfast.files.v1.Files.CreateShare:output_type -> holdfast.files.v1.FileShare
+	6,  // 55: holdfast.files.v1.Files.DeleteShare:output_type -> holdfast.files.v1.FileDeletion
+	20, // 56: holdfast.files.v1.Files.ReportStep:output_type -> holdfast.files.v1.FileInfo
+	20, // 57: holdfast.files.v1.Files.RerunStep:output_type -> holdfast.files.v1.FileInfo
+	31, // 58: holdfast.files.v1.Files.RerunSpaceStep:output_type -> holdfast.files.v1.RerunSpaceStepResponse
+	40, // [40:59] is the sub-list for method output_type
+	21, // [21:40] is the sub-list for method input_type
 	21, // [21:21] is the sub-list for extension type_name
 	21, // [21:21] is the sub-list for extension extendee
 	0,  // [0:21] is the sub-list for field type_name
@@ -2834,14 +3015,14 @@ func file_holdfast_files_v1_files_proto_init() {
 	}
 	file_holdfast_files_v1_files_proto_msgTypes[0].OneofWrappers = []any{}
 	file_holdfast_files_v1_files_proto_msgTypes[3].OneofWrappers = []any{}
-	file_holdfast_files_v1_files_proto_msgTypes[22].OneofWrappers = []any{}
+	file_holdfast_files_v1_files_proto_msgTypes[24].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_files_v1_files_proto_rawDesc), len(file_holdfast_files_v1_files_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   34,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -24,6 +24,7 @@ const (
 	Files_DeleteSpace_FullMethodName      = "/holdfast.files.v1.Files/DeleteSpace"
 	Files_ListSpaces_FullMethodName       = "/holdfast.files.v1.Files/ListSpaces"
 	Files_GetUsage_FullMethodName         = "/holdfast.files.v1.Files/GetUsage"
+	Files_GetOwnerUsage_FullMethodName    = "/holdfast.files.v1.Files/GetOwnerUsage"
 	Files_CreateTicket_FullMethodName     = "/holdfast.files.v1.Files/CreateTicket"
 	Files_SignURLs_FullMethodName         = "/holdfast.files.v1.Files/SignURLs"
 	Files_ListFiles_FullMethodName        = "/holdfast.files.v1.Files/ListFiles"
@@ -56,6 +57,8 @@ type FilesClient interface {
 	ListSpaces(ctx context.Context, in *ListFileSpacesRequest, opts ...grpc.CallOption) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
 	GetUsage(ctx context.Context, in *FileSpaceRequest, opts ...grpc.CallOption) (*FileUsage, error)
+	// GetOwnerUsage returns what one owner stores in a space. A ticket can read the usage of its own user.
+	GetOwnerUsage(ctx context.Context, in *FileOwnerRequest, opts ...grpc.CallOption) (*FileOwnerUsage, error)
 	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(ctx context.Context, in *FileTicketRequest, opts ...grpc.CallOption) (*FileTicket, error)
 	// SignURLs returns read-only download URLs with an expiry for files of a space, like presigned URLs in S3. It reads no file and
@@ -141,6 +144,16 @@ func (c *filesClient) GetUsage(ctx context.Context, in *FileSpaceRequest, opts .
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(FileUsage)
 	err := c.cc.Invoke(ctx, Files_GetUsage_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *filesClient) GetOwnerUsage(ctx context.Context, in *FileOwnerRequest, opts ...grpc.CallOption) (*FileOwnerUsage, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(FileOwnerUsage)
+	err := c.cc.Invoke(ctx, Files_GetOwnerUsage_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -294,6 +307,8 @@ type FilesServer interface {
 	ListSpaces(context.Context, *ListFileSpacesRequest) (*ListFileSpacesResponse, error)
 	// GetUsage returns what a space stores, and its uploads of the last 30 days.
 	GetUsage(context.Context, *FileSpaceRequest) (*FileUsage, error)
+	// GetOwnerUsage returns what one owner stores in a space. A ticket can read the usage of its own user.
+	GetOwnerUsage(context.Context, *FileOwnerRequest) (*FileOwnerUsage, error)
 	// CreateTicket returns a short-lived signed token that lets one user upload to a space and manage their own files there.
 	CreateTicket(context.Context, *FileTicketRequest) (*FileTicket, error)
 	// SignURLs returns read-only download URLs with an expiry for files of a space, like presigned URLs in S3. It reads no file and
@@ -349,6 +364,9 @@ func (UnimplementedFilesServer) ListSpaces(context.Context, *ListFileSpacesReque
 }
 func (UnimplementedFilesServer) GetUsage(context.Context, *FileSpaceRequest) (*FileUsage, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetUsage not implemented")
+}
+func (UnimplementedFilesServer) GetOwnerUsage(context.Context, *FileOwnerRequest) (*FileOwnerUsage, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetOwnerUsage not implemented")
 }
 func (UnimplementedFilesServer) CreateTicket(context.Context, *FileTicketRequest) (*FileTicket, error) {
 	return nil, status.Error(codes.Unimplemented, "method CreateTicket not implemented")
@@ -496,6 +514,24 @@ func _Files_GetUsage_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(FilesServer).GetUsage(ctx, req.(*FileSpaceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Files_GetOwnerUsage_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(FileOwnerRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(FilesServer).GetOwnerUsage(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Files_GetOwnerUsage_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(FilesServer).GetOwnerUsage(ctx, req.(*FileOwnerRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -760,6 +796,10 @@ var Files_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "GetUsage",
 			Handler:    _Files_GetUsage_Handler,
+		},
+		{
+			MethodName: "GetOwnerUsage",
+			Handler:    _Files_GetOwnerUsage_Handler,
 		},
 		{
 			MethodName: "CreateTicket",

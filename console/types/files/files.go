@@ -70,11 +70,26 @@ func listSpaces(r *page.Request) (any, error) {
 }
 
 func listFiles(r *page.Request) (any, error) {
+	var data struct {
+		*pb.ListFilesResponse
+		// OwnerUsage is nil unless the list is filtered by owner.
+		OwnerUsage *pb.FileOwnerUsage
+	}
+
 	r.Title = "Space " + r.Text("space")
-	return page.Load(r, api(r).ListFiles, &pb.ListFilesRequest{
+	if req := (&pb.FileOwnerRequest{Space: r.Text("space"), Owner: r.Text("owner")}); req.Owner != "" {
+		r.Go("usage", func(ctx context.Context) (err error) {
+			data.OwnerUsage, err = api(r).GetOwnerUsage(ctx, req)
+			return err
+		})
+	}
+
+	list, err := page.Load(r, api(r).ListFiles, &pb.ListFilesRequest{
 		Space: r.Text("space"), Owner: r.Text("owner"), Tag: r.Text("tag"), Type: r.Text("type"), Word: r.Text("word"),
-		PageSize: pageSize, PageToken: r.Get("cursor"),
+		NameContains: r.Text("name"), PageSize: pageSize, PageToken: r.Get("cursor"),
 	})
+	data.ListFilesResponse = list
+	return &data, err
 }
 
 func showUsage(r *page.Request) (any, error) {

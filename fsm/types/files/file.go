@@ -103,6 +103,7 @@ func readRow(v *fsm.View, ref *state.Ref) (*state.Appended, error) {
 func mutate(tx *fsm.Tx, f *state.File, edit func()) error {
 	oldKeys := indexKeys(f)
 	oldTally := tallyOf(f)
+	oldCharge := chargeOf(f)
 	oldState := StateOf(f)
 	edit()
 
@@ -116,6 +117,9 @@ func mutate(tx *fsm.Tx, f *state.File, edit func()) error {
 	}
 
 	if err := updateUsage(tx, f.Space, oldTally, tallyOf(f)); err != nil {
+		return err
+	}
+	if err := updateOwnerUsage(tx, oldCharge, chargeOf(f)); err != nil {
 		return err
 	}
 

@@ -40,6 +40,8 @@ const (
 	OpTodo   = 69 // Ids → Ids
 	OpShared = 70 // ShareRef → File
 	OpKeyed  = 71 // Ref, whose File field holds an idempotency key → File
+
+	OpOwnerUsage = 75 // ReadOwnerUsage → OwnerUsage
 )
 
 // Level is the feature level in which files were added.
@@ -54,6 +56,9 @@ const ReviewLevel = fsm.FileReviewLevel
 // TakeOverLevel is the feature level that added OpTakeOver and Ref.KeepComplete.
 const TakeOverLevel = fsm.FileReviewLevel
 
+// OwnersLevel is the feature level that added the usage of owners, the name index and emptyUploadLifetime.
+const OwnersLevel = fsm.FileReviewLevel
+
 // Day is the length of a day in milliseconds.
 const Day = 24 * 3600 * 1000
 
@@ -63,6 +68,9 @@ const UploadLifetime = Day
 // singleRequestLifetime replaces UploadLifetime for an upload that cannot be resumed. It is much longer than a request's idle
 // timeout.
 const singleRequestLifetime = 10 * 60 * 1000
+
+// emptyUploadLifetime replaces UploadLifetime until an upload has received its first byte.
+const emptyUploadLifetime = 3600 * 1000
 
 // IDSize is the size of the id of a file in bytes.
 const IDSize = blobs.IDSize
@@ -120,6 +128,7 @@ func Type() fsm.Type {
 			message.Query(OpPage, "page", readPage),
 			message.Scan(OpSearch, "search", search).WholeShard(),
 			message.Query(OpUsage, "usage", readUsage).WholeShard(),
+			message.Scan(OpOwnerUsage, "owner_usage", readOwnerUsage).WholeShard().Since(OwnersLevel),
 			message.Scan(OpTodo, "todo", listOutbox).WholeShard(),
 		),
 	}

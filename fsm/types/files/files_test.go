@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"crypto/sha256"
 	"fmt"
+	"maps"
 	"math/rand/v2"
 	"testing"
 
@@ -98,7 +99,8 @@ func TestAppendExtendsUploadAndAbandonedUploadExpires(t *testing.T) {
 	w.append(abandoned, 0, 4)
 	w.stage(abandoned) // never appended, as if the node had crashed
 
-	for offset := range int64(4) {
+	w.append(slow, 0, 4)
+	for offset := int64(1); offset < 4; offset++ {
 		w.Advance(Day - 1)
 		if !w.append(slow, offset, 4).Accepted {
 			t.Fatalf("the byte at %d was rejected", offset)
@@ -128,8 +130,13 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 		for i := range count {
 			w.create(idOf(i), size)
 			offsets[i] = 0
+			if i%2 == 0 {
+				w.append(idOf(i), 0, size)
+				offsets[i] = 1
+			}
 		}
 
+		elapsed := 0
 		for round := range 80 {
 			i := rng.IntN(count)
 			ref := &state.Ref{File: idOf(i)}
@@ -150,6 +157,9 @@ func TestRandomCommandsKeepOffsetsAndLeaveNoOrphan(t *testing.T) {
 				w.append(derived.Id, 0, 1)
 			case 4:
 				w.Advance(10 * 60 * 1000)
+				if elapsed += 10 * 60 * 1000; elapsed >= emptyUploadLifetime {
+					maps.DeleteFunc(offsets, func(_ int, offset int64) bool { return offset == 0 })
+				}
 			default:
 				offset := max(0, want+int64(rng.IntN(4)/3)*int64(rng.IntN(3)-1))
 				accepted := exists && offset == want && want < size
@@ -317,6 +327,7 @@ func TestSweepDropsAllPagesOfDeletedFile(t *testing.T) {
 // Old logs and databases must stay readable, so the golden files may only be extended.
 func TestStoredFormatsMatchGoldenFiles(t *testing.T) {
 	w := newTestCluster(t)
+	w.Cluster[0].Level = OwnersLevel - 1
 	id := idOf("golden")
 	w.create(id, 1)
 	w.append(id, 0, 1)

@@ -1,6 +1,7 @@
 package files
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"slices"
@@ -35,6 +36,8 @@ func callSlots(_ uint8, request any) (fsm.SlotRange, bool) {
 
 func rowSlot(key, _ []byte) (slot uint16, ok bool) {
 	switch {
+	case len(key) > slotSize && key[0] == ownerUsages.Prefix:
+		return binary.BigEndian.Uint16(key[len(key)-slotSize:]), true
 	case len(key) <= IDSize, key[0] == usages.Prefix, key[0] == days.Prefix, key[0] == blobs.PendingPrefix:
 		return 0, false
 	case blobs.Owns(key):
@@ -68,6 +71,8 @@ func load(tx *fsm.Tx, from fsm.Origin, key, value []byte) error {
 		return outbox.Load(tx, key, value)
 	case table == index.Prefix && len(k) > CursorSize:
 		return index.Load(tx, key, value)
+	case table == ownerUsages.Prefix && len(k) > slotSize:
+		return ownerUsages.Load(tx, key, value)
 	case table == blobs.PendingPrefix:
 		return blobs.LoadPending(tx, from, key, value)
 	case table == usages.Prefix:
@@ -118,6 +123,7 @@ func check(r kv.Reader, _ fsm.Time) error {
 		message.CheckCount(in.view, index.Prefix, in.indexRows),
 		message.CheckCount(in.view, byIdempotencyKey.Prefix, in.keyed),
 		blobs.Check(in.view, in.blobs),
+		checkOwnerUsage(in.view),
 	)
 }
 

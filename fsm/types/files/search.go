@@ -19,6 +19,7 @@ const (
 	byType   = 'c'
 	byDigest = 'h'
 	byWord   = 'w'
+	byName   = 'n'
 )
 
 // CursorSize is the size of the result of CursorOf.
@@ -56,9 +57,26 @@ func indexKeys(f *state.File) (keys []string) {
 	add(byType, f.ContentType)
 	add(byDigest, string(f.Sha256))
 	add(byWord, f.Words...)
+	if f.Backfilled {
+		add(byName, FoldName(f.Name))
+	}
 
 	slices.Sort(keys)
 	return slices.Compact(keys)
+}
+
+// FoldName returns the form in which names are indexed and compared. It folds only the case of ASCII, Latin-1 and basic Greek and
+// Cyrillic letters, because the Unicode tables differ between Go versions, and all replicas must compute the same keys.
+func FoldName(name string) string {
+	return strings.Map(func(r rune) rune {
+		switch {
+		case r >= 'A' && r <= 'Z', r >= 'À' && r <= 'Þ' && r != '×', r >= 'Α' && r <= 'Ω', r >= 'А' && r <= 'Я':
+			return r + ('a' - 'A')
+		case r >= 'Ѐ' && r <= 'Џ':
+			return r + ('ѐ' - 'Ѐ')
+		}
+		return r
+	}, name)
 }
 
 // reindex deletes the index keys that are only in before, and adds those that are only in after. Both lists are results of indexKeys.
@@ -77,10 +95,12 @@ func reindex(tx *fsm.Tx, before, after []string) {
 }
 
 // prefixFor picks the index that is likely to be the most selective for a search.
-func prefixFor(req *state.Search) string {
+func prefixFor(req *state.Search, hasNameIndex bool) string {
 	switch {
 	case len(req.Sha256) > 0:
 		return indexPrefix(req.Space, byDigest, string(req.Sha256))
+	case req.Name != "" && hasNameIndex:
+		return indexPrefix(req.Space, byName, req.Name)
 	case req.Owner != "":
 		return indexPrefix(req.Space, byOwner, req.Owner)
 	case req.Word != "":
@@ -97,7 +117,9 @@ func prefixFor(req *state.Search) string {
 func matches(f *state.File, req *state.Search) bool {
 	has := func(wanted string, values ...string) bool { return wanted == "" || slices.Contains(values, wanted) }
 	family, _, _ := strings.Cut(f.ContentType, "/")
-	return has(req.Owner, f.Owner) && has(req.Reader, f.Readers...) && has(req.Tag, f.Tags...) && has(req.Word, f.Words...) &&
+	name := FoldName(f.Name)
+	return has(req.Name, name) && strings.Contains(name, req.NameContains) &&
+		has(req.Owner, f.Owner) && has(req.Reader, f.Readers...) && has(req.Tag, f.Tags...) && has(req.Word, f.Words...) &&
 		has(string(req.Sha256), string(f.Sha256)) && has(req.Type, f.ContentType, family+"/")
 }
 
@@ -106,7 +128,12 @@ const maxScanned, maxResultBytes = 5000, 512 << 10
 
 // search scans one index from the cursor req.After. If it stops before the end, the result's Last is the cursor at which to continue.
 func search(v *fsm.View, req *state.Search) (*state.Found, error) {
-	prefix := append([]byte{index.Prefix}, prefixFor(req)...)
+	hasNameIndex, err := isBackfilled(v, req.Space)
+	if err != nil {
+		return nil, err
+	}
+
+	prefix := append([]byte{index.Prefix}, prefixFor(req, hasNameIndex)...)
 	it, err := v.Iter(slices.Concat(prefix, req.After, []byte{0}), kv.PrefixEnd(prefix))
 	if err != nil {
 		return nil, err

@@ -2,6 +2,7 @@ package files
 
 import (
 	"cmp"
+	"slices"
 
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/blobs"
@@ -43,7 +44,8 @@ func nextSweep(f *state.File, now fsm.Time) int64 {
 }
 
 func canSweep(key []byte) bool {
-	return blobs.Sweeps(key) || (len(key) > 1 && (key[0] == files.Prefix || key[0] == byIdempotencyKey.Prefix || key[0] == days.Prefix))
+	prefixes := []byte{files.Prefix, byIdempotencyKey.Prefix, days.Prefix, usages.Prefix}
+	return blobs.Sweeps(key) || (len(key) > 1 && slices.Contains(prefixes, key[0]))
 }
 
 func sweep(tx *fsm.Tx, key []byte) error {
@@ -54,6 +56,8 @@ func sweep(tx *fsm.Tx, key []byte) error {
 		return sweepFile(tx, string(key[1:]))
 	case key[0] == byIdempotencyKey.Prefix:
 		return byIdempotencyKey.Sweep(tx, key)
+	case key[0] == usages.Prefix:
+		return continueBackfill(tx, string(key[1:]))
 	case key[0] == days.Prefix:
 		return days.Sweep(tx, key)
 	}

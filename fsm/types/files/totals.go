@@ -28,9 +28,13 @@ func tallyOf(f *state.File) tally {
 }
 
 // storageTallyOf returns a file's tally, excluding its pending webhook event. An unfinished upload is charged for its full
-// declared length.
+// declared length, unless it is Unreserved.
 func storageTallyOf(f *state.File) tally {
 	reservedBytes := max(f.Size, f.Offset)
+	if f.Unreserved {
+		reservedBytes = f.Offset
+	}
+
 	switch {
 	case f.Phase == state.Phase_DELETED, f.Phase == state.Phase_REFUSED, f.Kind == state.Kind_PARTIAL && f.Joined:
 		return tally{}
@@ -50,7 +54,7 @@ func (t tally) usage(sign int64) *state.Usage {
 	}
 }
 
-// MergeUsage adds part, which may be nil, to sum.
+// MergeUsage adds the totals of part, which may be nil, to sum.
 func MergeUsage(sum, part *state.Usage) {
 	sum.OtherBytes += part.GetOtherBytes()
 	sum.Uploading += part.GetUploading()
@@ -74,7 +78,11 @@ func updateUsage(tx *fsm.Tx, space string, before, after tally) error {
 	if before == after {
 		return nil
 	}
-	return addUsage(tx, space, before.usage(-1), after.usage(1))
+
+	if err := addUsage(tx, space, before.usage(-1), after.usage(1)); err != nil {
+		return err
+	}
+	return startBackfill(tx, space)
 }
 
 func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
@@ -90,7 +98,7 @@ func addUsage(tx *fsm.Tx, space string, parts ...*state.Usage) error {
 		MergeUsage(sum, part)
 	}
 
-	if sum.SizeVT() == 0 {
+	if len(sum.Types) == 0 && sum.OtherBytes == 0 && sum.Uploading == 0 && sum.Notices == 0 {
 		usages.Delete(tx, space)
 	} else {
 		usages.PutNoCopy(tx, space, sum)

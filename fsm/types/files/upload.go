@@ -74,9 +74,16 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 		f.Segments = []*state.Segment{{Upload: f.Id}}
 	}
 
-	f.CreatedAt, f.Position, f.Deadline = now, now, now+lifetimeOf(f)
+	f.CreatedAt = now
+	f.Position = now
+	f.Deadline = now + lifetimeOf(tx, f, req.Ending)
+	f.Backfilled = tx.Level() >= OwnersLevel
+
 	reindex(tx, nil, indexKeys(f))
 	if err := updateUsage(tx, f.Space, tally{}, tallyOf(f)); err != nil {
+		return nil, err
+	}
+	if err := updateOwnerUsage(tx, charge{}, chargeOf(f)); err != nil {
 		return nil, err
 	}
 
@@ -91,10 +98,13 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 	return f, nil
 }
 
-// lifetimeOf returns how long an unfinished upload is kept after its last byte.
-func lifetimeOf(f *state.File) fsm.Millis {
-	if f.SingleRequest {
+// lifetimeOf returns how long an unfinished upload is kept after its last byte. end is nil unless the upload is about to finish.
+func lifetimeOf(tx *fsm.Tx, f *state.File, end *state.Ending) fsm.Millis {
+	switch {
+	case f.SingleRequest:
 		return singleRequestLifetime
+	case f.Offset == 0 && end == nil && tx.Level() >= OwnersLevel:
+		return emptyUploadLifetime
 	}
 	return UploadLifetime
 }
@@ -174,7 +184,7 @@ func appendPart(tx *fsm.Tx, req *state.Append) (*state.Appended, error) {
 		f.HashState = req.HashState
 		f.Head = req.Head
 		f.ContentType = req.ContentType
-		f.Deadline = int64(tx.Now()) + lifetimeOf(f)
+		f.Deadline = int64(tx.Now()) + lifetimeOf(tx, f, req.Ending)
 
 		if req.Length != nil {
 			f.Size = *req.Length

@@ -121,6 +121,17 @@ type estimate struct {
 // Reserve counts bytes against the quota of a container, or returns an ExceededError. The caller must call done once the write has
 // been committed or has failed.
 func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done func(), _ error) {
+	return t.reserve(ctx, c, bytes, bytes)
+}
+
+// CheckRoom returns an ExceededError if bytes do not fit into the quota of a container now. It reserves nothing.
+func (t *Tracker) CheckRoom(ctx context.Context, c Container, bytes int64) error {
+	_, err := t.reserve(ctx, c, bytes, 0)
+	return err
+}
+
+// reserve checks that bytes fit into the quota, and counts charged of them against it.
+func (t *Tracker) reserve(ctx context.Context, c Container, bytes, charged int64) (done func(), _ error) {
 	if c.Quota == 0 || bytes <= 0 {
 		return func() {}, nil
 	}
@@ -131,10 +142,10 @@ func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done f
 	}
 
 	isPublic := serve.IsPublic(ctx)
-	err := t.admit(c, e, bytes, isPublic)
+	err := t.admit(c, e, bytes, charged, isPublic)
 	if err != nil && t.mayMeasureAgain(e) {
 		t.measure(ctx, c, e)
-		err = t.admit(c, e, bytes, isPublic)
+		err = t.admit(c, e, bytes, charged, isPublic)
 	}
 	if err != nil {
 		return nil, err
@@ -143,7 +154,7 @@ func (t *Tracker) Reserve(ctx context.Context, c Container, bytes int64) (done f
 	return func() {
 		t.mu.Lock()
 		defer t.mu.Unlock()
-		e.inFlight -= bytes
+		e.inFlight -= charged
 	}, nil
 }
 
@@ -177,8 +188,8 @@ func (t *Tracker) mayMeasureAgain(e *estimate) bool {
 	return time.Since(e.measuredAt) >= max(maxAgeToReject, refreshIntervalFactor*e.measureDuration)
 }
 
-// admit adds bytes to the estimate, or returns an ExceededError if that would exceed the quota or the limit on stored bytes.
-func (t *Tracker) admit(c Container, e *estimate, bytes int64, isPublic bool) error {
+// admit adds charged to the estimate, or returns an ExceededError if bytes would exceed the quota or the limit on stored bytes.
+func (t *Tracker) admit(c Container, e *estimate, bytes, charged int64, isPublic bool) error {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 
@@ -194,9 +205,9 @@ func (t *Tracker) admit(c Container, e *estimate, bytes int64, isPublic bool) er
 			"the %s has too much deleted data that is still stored: wait until that is purged, or raise its quota_bytes", c.Kind)}
 	}
 
-	e.Used += bytes
-	e.inFlight += bytes
-	e.reserved += bytes
+	e.Used += charged
+	e.inFlight += charged
+	e.reserved += charged
 	return nil
 }
 

@@ -231,7 +231,7 @@ func TestCORSAllowsUploadsFromAnyOrigin(t *testing.T) {
 				wantStatus(http.StatusNoContent, "Access-Control-Allow-Origin", "*")
 		}
 
-		u.head().wantStatus(http.StatusOK, "Access-Control-Expose-Headers", "*", "Upload-Expires", "Sun, 02 Jan 2000 00:00:00 GMT")
+		u.head().wantStatus(http.StatusOK, "Access-Control-Expose-Headers", "*", "Upload-Expires", "Sat, 01 Jan 2000 01:00:00 GMT")
 		n.do("OPTIONS", "/spaces/s/uploads", nil).wantStatus(http.StatusOK, "Tus-Version", "1.0.0", "Tus-Max-Size", "10737418240")
 
 		// CSRF protection: without a ticket, a cross-site page must not get the rights of the browser's network location.

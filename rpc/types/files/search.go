@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/base64"
+	"fmt"
 	"maps"
 	"slices"
 	"strings"
@@ -34,7 +35,14 @@ func (s *service) planSearch(ctx context.Context, req *pb.ListFilesRequest, user
 	search := &state.Search{
 		Space: req.Space, Owner: c.Text("owner", cmp.Or(req.Owner, user)), Tag: c.Text("tag", req.Tag), Word: strings.ToLower(c.Text("word", req.Word)),
 		Sha256: store.ParseDigest(&c, req.Sha256), Limit: uint32(size),
+		Name: machine.FoldName(req.Name), NameContains: machine.FoldName(req.NameContains),
 	}
+
+	c.Add(cmp.Or(store.CheckName(req.Name), store.CheckName(req.NameContains)))
+	if req.Name+req.NameContains != "" && !serve.AllHaveLevel(s.node, machine.OwnersLevel) { // an older node would ignore the filter
+		c.Add(fmt.Errorf("%w: searching by name", fsm.ErrTooNew))
+	}
+
 	if user != "" && search.Owner != user {
 		c.Add(serve.Errorf(serve.PermissionDenied, "a ticket can only list the files of its own user"))
 	}
@@ -146,6 +154,30 @@ func (s *service) usage(ctx context.Context, req *pb.FileSpaceRequest) (*pb.File
 		resp.Days = append(resp.Days, &pb.FileDay{Day: date, Started: d.Started, Finished: d.Finished, Bytes: d.Bytes})
 	}
 	return resp, nil
+}
+
+func (s *service) ownerUsage(ctx context.Context, req *pb.FileOwnerRequest) (*pb.FileOwnerUsage, error) {
+	if err := check.UserID("owner", req.Owner); err != nil {
+		return nil, err
+	}
+	if user := secret.HolderOf(access.From(ctx)).User; user != "" && user != req.Owner {
+		return nil, serve.Errorf(serve.PermissionDenied, "a ticket can only read the usage of its own user")
+	}
+
+	settings, err := s.spaces.Find(ctx, req.Space)
+	if err != nil {
+		return nil, err
+	}
+
+	sum, err := s.store.OwnerUsage(ctx, req.Space, req.Owner)
+	if err != nil {
+		return nil, err
+	}
+
+	return &pb.FileOwnerUsage{
+		Files: sum.Files, Bytes: sum.Bytes, Uploading: sum.Uploading,
+		UsedBytes: sum.Bytes + sum.UploadingBytes, QuotaBytes: settings.GetOwnerQuotaBytes(),
+	}, nil
 }
 
 func (s *service) deleteSpace(ctx context.Context, req *pb.DeleteFileSpaceRequest) (*pb.FileDeletion, error) {

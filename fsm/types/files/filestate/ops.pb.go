@@ -945,7 +945,10 @@ type Search struct {
 	After []byte `protobuf:"bytes,7,opt,name=after,proto3" json:"after,omitempty"`
 	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
 	// A user in the file's readers, which have no index. Older nodes ignore it.
-	Reader        string `protobuf:"bytes,9,opt,name=reader,proto3" json:"reader,omitempty"`
+	Reader string `protobuf:"bytes,9,opt,name=reader,proto3" json:"reader,omitempty"`
+	// The whole name and a part of it, both case-folded. From feature level 18 on.
+	Name          string `protobuf:"bytes,10,opt,name=name,proto3" json:"name,omitempty"`
+	NameContains  string `protobuf:"bytes,11,opt,name=name_contains,json=nameContains,proto3" json:"name_contains,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1039,6 +1042,20 @@ func (x *Search) GetLimit() uint32 {
 func (x *Search) GetReader() string {
 	if x != nil {
 		return x.Reader
+	}
+	return ""
+}
+
+func (x *Search) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Search) GetNameContains() string {
+	if x != nil {
+		return x.NameContains
 	}
 	return ""
 }
@@ -1149,6 +1166,58 @@ func (x *ReadUsage) GetDays() uint32 {
 	return 0
 }
 
+type ReadOwnerUsage struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Space         string                 `protobuf:"bytes,1,opt,name=space,proto3" json:"space,omitempty"`
+	Owner         string                 `protobuf:"bytes,2,opt,name=owner,proto3" json:"owner,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReadOwnerUsage) Reset() {
+	*x = ReadOwnerUsage{}
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReadOwnerUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReadOwnerUsage) ProtoMessage() {}
+
+func (x *ReadOwnerUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReadOwnerUsage.ProtoReflect.Descriptor instead.
+func (*ReadOwnerUsage) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *ReadOwnerUsage) GetSpace() string {
+	if x != nil {
+		return x.Space
+	}
+	return ""
+}
+
+func (x *ReadOwnerUsage) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
 type Totals struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Usage *Usage                 `protobuf:"bytes,1,opt,name=usage,proto3" json:"usage,omitempty"`
@@ -1161,7 +1230,7 @@ type Totals struct {
 
 func (x *Totals) Reset() {
 	*x = Totals{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1173,7 +1242,7 @@ func (x *Totals) String() string {
 func (*Totals) ProtoMessage() {}
 
 func (x *Totals) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[16]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1186,7 +1255,7 @@ func (x *Totals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Totals.ProtoReflect.Descriptor instead.
 func (*Totals) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{16}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Totals) GetUsage() *Usage {
@@ -1220,7 +1289,7 @@ type Ids struct {
 
 func (x *Ids) Reset() {
 	*x = Ids{}
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1301,7 @@ func (x *Ids) String() string {
 func (*Ids) ProtoMessage() {}
 
 func (x *Ids) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[17]
+	mi := &file_holdfast_filestate_v1_ops_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1314,7 @@ func (x *Ids) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Ids.ProtoReflect.Descriptor instead.
 func (*Ids) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{17}
+	return file_holdfast_filestate_v1_ops_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *Ids) GetIds() [][]byte {
@@ -1327,7 +1396,7 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\anoticed\x18\x04 \x01(\tR\anoticed\"5\n" +
 	"\aPageRef\x12\x12\n" +
 	"\x04file\x18\x01 \x01(\fR\x04file\x12\x16\n" +
-	"\x06number\x18\x02 \x01(\rR\x06number\"\xca\x01\n" +
+	"\x06number\x18\x02 \x01(\rR\x06number\"\x83\x02\n" +
 	"\x06Search\x12\x14\n" +
 	"\x05space\x18\x01 \x01(\tR\x05space\x12\x14\n" +
 	"\x05owner\x18\x02 \x01(\tR\x05owner\x12\x10\n" +
@@ -1337,13 +1406,19 @@ const file_holdfast_filestate_v1_ops_proto_rawDesc = "" +
 	"\x04word\x18\x06 \x01(\tR\x04word\x12\x14\n" +
 	"\x05after\x18\a \x01(\fR\x05after\x12\x14\n" +
 	"\x05limit\x18\b \x01(\rR\x05limit\x12\x16\n" +
-	"\x06reader\x18\t \x01(\tR\x06reader\"N\n" +
+	"\x06reader\x18\t \x01(\tR\x06reader\x12\x12\n" +
+	"\x04name\x18\n" +
+	" \x01(\tR\x04name\x12#\n" +
+	"\rname_contains\x18\v \x01(\tR\fnameContains\"N\n" +
 	"\x05Found\x121\n" +
 	"\x05files\x18\x01 \x03(\v2\x1b.holdfast.filestate.v1.FileR\x05files\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\fR\x04last\"5\n" +
 	"\tReadUsage\x12\x14\n" +
 	"\x05space\x18\x01 \x01(\tR\x05space\x12\x12\n" +
-	"\x04days\x18\x02 \x01(\rR\x04days\"\x91\x01\n" +
+	"\x04days\x18\x02 \x01(\rR\x04days\"<\n" +
+	"\x0eReadOwnerUsage\x12\x14\n" +
+	"\x05space\x18\x01 \x01(\tR\x05space\x12\x14\n" +
+	"\x05owner\x18\x02 \x01(\tR\x05owner\"\x91\x01\n" +
 	"\x06Totals\x122\n" +
 	"\x05usage\x18\x01 \x01(\v2\x1c.holdfast.filestate.v1.UsageR\x05usage\x12.\n" +
 	"\x04days\x18\x02 \x03(\v2\x1a.holdfast.filestate.v1.DayR\x04days\x12#\n" +
@@ -1363,51 +1438,52 @@ func file_holdfast_filestate_v1_ops_proto_rawDescGZIP() []byte {
 	return file_holdfast_filestate_v1_ops_proto_rawDescData
 }
 
-var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 18)
+var file_holdfast_filestate_v1_ops_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
 var file_holdfast_filestate_v1_ops_proto_goTypes = []any{
-	(*Ref)(nil),       // 0: holdfast.filestate.v1.Ref
-	(*Create)(nil),    // 1: holdfast.filestate.v1.Create
-	(*Append)(nil),    // 2: holdfast.filestate.v1.Append
-	(*TakeOver)(nil),  // 3: holdfast.filestate.v1.TakeOver
-	(*Ending)(nil),    // 4: holdfast.filestate.v1.Ending
-	(*Appended)(nil),  // 5: holdfast.filestate.v1.Appended
-	(*Update)(nil),    // 6: holdfast.filestate.v1.Update
-	(*Report)(nil),    // 7: holdfast.filestate.v1.Report
-	(*Rerun)(nil),     // 8: holdfast.filestate.v1.Rerun
-	(*AddShare)(nil),  // 9: holdfast.filestate.v1.AddShare
-	(*ShareRef)(nil),  // 10: holdfast.filestate.v1.ShareRef
-	(*Checked)(nil),   // 11: holdfast.filestate.v1.Checked
-	(*PageRef)(nil),   // 12: holdfast.filestate.v1.PageRef
-	(*Search)(nil),    // 13: holdfast.filestate.v1.Search
-	(*Found)(nil),     // 14: holdfast.filestate.v1.Found
-	(*ReadUsage)(nil), // 15: holdfast.filestate.v1.ReadUsage
-	(*Totals)(nil),    // 16: holdfast.filestate.v1.Totals
-	(*Ids)(nil),       // 17: holdfast.filestate.v1.Ids
-	(*File)(nil),      // 18: holdfast.filestate.v1.File
-	(*Part)(nil),      // 19: holdfast.filestate.v1.Part
-	(*Step)(nil),      // 20: holdfast.filestate.v1.Step
-	(*Usage)(nil),     // 21: holdfast.filestate.v1.Usage
-	(*Day)(nil),       // 22: holdfast.filestate.v1.Day
+	(*Ref)(nil),            // 0: holdfast.filestate.v1.Ref
+	(*Create)(nil),         // 1: holdfast.filestate.v1.Create
+	(*Append)(nil),         // 2: holdfast.filestate.v1.Append
+	(*TakeOver)(nil),       // 3: holdfast.filestate.v1.TakeOver
+	(*Ending)(nil),         // 4: holdfast.filestate.v1.Ending
+	(*Appended)(nil),       // 5: holdfast.filestate.v1.Appended
+	(*Update)(nil),         // 6: holdfast.filestate.v1.Update
+	(*Report)(nil),         // 7: holdfast.filestate.v1.Report
+	(*Rerun)(nil),          // 8: holdfast.filestate.v1.Rerun
+	(*AddShare)(nil),       // 9: holdfast.filestate.v1.AddShare
+	(*ShareRef)(nil),       // 10: holdfast.filestate.v1.ShareRef
+	(*Checked)(nil),        // 11: holdfast.filestate.v1.Checked
+	(*PageRef)(nil),        // 12: holdfast.filestate.v1.PageRef
+	(*Search)(nil),         // 13: holdfast.filestate.v1.Search
+	(*Found)(nil),          // 14: holdfast.filestate.v1.Found
+	(*ReadUsage)(nil),      // 15: holdfast.filestate.v1.ReadUsage
+	(*ReadOwnerUsage)(nil), // 16: holdfast.filestate.v1.ReadOwnerUsage
+	(*Totals)(nil),         // 17: holdfast.filestate.v1.Totals
+	(*Ids)(nil),            // 18: holdfast.filestate.v1.Ids
+	(*File)(nil),           // 19: holdfast.filestate.v1.File
+	(*Part)(nil),           // 20: holdfast.filestate.v1.Part
+	(*Step)(nil),           // 21: holdfast.filestate.v1.Step
+	(*Usage)(nil),          // 22: holdfast.filestate.v1.Usage
+	(*Day)(nil),            // 23: holdfast.filestate.v1.Day
 }
 var file_holdfast_filestate_v1_ops_proto_depIdxs = []int32{
-	18, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
+	19, // 0: holdfast.filestate.v1.Create.file:type_name -> holdfast.filestate.v1.File
 	4,  // 1: holdfast.filestate.v1.Create.ending:type_name -> holdfast.filestate.v1.Ending
-	19, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
+	20, // 2: holdfast.filestate.v1.Append.part:type_name -> holdfast.filestate.v1.Part
 	4,  // 3: holdfast.filestate.v1.Append.ending:type_name -> holdfast.filestate.v1.Ending
-	20, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
-	18, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
+	21, // 4: holdfast.filestate.v1.Ending.steps:type_name -> holdfast.filestate.v1.Step
+	19, // 5: holdfast.filestate.v1.Appended.file:type_name -> holdfast.filestate.v1.File
 	0,  // 6: holdfast.filestate.v1.Update.ref:type_name -> holdfast.filestate.v1.Ref
-	18, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
+	19, // 7: holdfast.filestate.v1.Update.changes:type_name -> holdfast.filestate.v1.File
 	0,  // 8: holdfast.filestate.v1.Report.ref:type_name -> holdfast.filestate.v1.Ref
-	20, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
+	21, // 9: holdfast.filestate.v1.Report.step:type_name -> holdfast.filestate.v1.Step
 	0,  // 10: holdfast.filestate.v1.Rerun.ref:type_name -> holdfast.filestate.v1.Ref
-	20, // 11: holdfast.filestate.v1.Rerun.step:type_name -> holdfast.filestate.v1.Step
+	21, // 11: holdfast.filestate.v1.Rerun.step:type_name -> holdfast.filestate.v1.Step
 	0,  // 12: holdfast.filestate.v1.AddShare.ref:type_name -> holdfast.filestate.v1.Ref
 	0,  // 13: holdfast.filestate.v1.ShareRef.ref:type_name -> holdfast.filestate.v1.Ref
-	20, // 14: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
-	18, // 15: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
-	21, // 16: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
-	22, // 17: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
+	21, // 14: holdfast.filestate.v1.Checked.started:type_name -> holdfast.filestate.v1.Step
+	19, // 15: holdfast.filestate.v1.Found.files:type_name -> holdfast.filestate.v1.File
+	22, // 16: holdfast.filestate.v1.Totals.usage:type_name -> holdfast.filestate.v1.Usage
+	23, // 17: holdfast.filestate.v1.Totals.days:type_name -> holdfast.filestate.v1.Day
 	18, // [18:18] is the sub-list for method output_type
 	18, // [18:18] is the sub-list for method input_type
 	18, // [18:18] is the sub-list for extension type_name
@@ -1429,7 +1505,7 @@ func file_holdfast_filestate_v1_ops_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_ops_proto_rawDesc), len(file_holdfast_filestate_v1_ops_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   18,
+			NumMessages:   19,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -249,6 +249,10 @@ type File struct {
 	Fingerprint []byte `protobuf:"bytes,43,opt,name=fingerprint,proto3" json:"fingerprint,omitempty"`
 	// No client can resume its upload.
 	SingleRequest bool `protobuf:"varint,44,opt,name=single_request,json=singleRequest,proto3" json:"single_request,omitempty"`
+	// True if the file is in the name index and counts toward its owner's usage. Set from feature level 18 on.
+	Backfilled bool `protobuf:"varint,60,opt,name=backfilled,proto3" json:"backfilled,omitempty"`
+	// True if the upload counts toward its space's usage with the bytes received, instead of its declared length.
+	Unreserved bool `protobuf:"varint,61,opt,name=unreserved,proto3" json:"unreserved,omitempty"`
 	// True if the file's remaining parts count toward its space's pending deletions. Set from feature level 14 on.
 	CountsAsPending bool `protobuf:"varint,45,opt,name=counts_as_pending,json=countsAsPending,proto3" json:"counts_as_pending,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -610,6 +614,20 @@ func (x *File) GetFingerprint() []byte {
 func (x *File) GetSingleRequest() bool {
 	if x != nil {
 		return x.SingleRequest
+	}
+	return false
+}
+
+func (x *File) GetBackfilled() bool {
+	if x != nil {
+		return x.Backfilled
+	}
+	return false
+}
+
+func (x *File) GetUnreserved() bool {
+	if x != nil {
+		return x.Unreserved
 	}
 	return false
 }
@@ -1152,7 +1170,9 @@ type Usage struct {
 	OtherBytes int64 `protobuf:"zigzag64,2,opt,name=other_bytes,json=otherBytes,proto3" json:"other_bytes,omitempty"`
 	Uploading  int64 `protobuf:"zigzag64,3,opt,name=uploading,proto3" json:"uploading,omitempty"`
 	// The number of undelivered webhook events.
-	Notices       int64 `protobuf:"zigzag64,4,opt,name=notices,proto3" json:"notices,omitempty"`
+	Notices int64 `protobuf:"zigzag64,4,opt,name=notices,proto3" json:"notices,omitempty"`
+	// The progress of this shard's backfill of the space. Absent until it starts.
+	Backfill      *Backfill `protobuf:"bytes,5,opt,name=backfill,proto3" json:"backfill,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1215,6 +1235,136 @@ func (x *Usage) GetNotices() int64 {
 	return 0
 }
 
+func (x *Usage) GetBackfill() *Backfill {
+	if x != nil {
+		return x.Backfill
+	}
+	return nil
+}
+
+type Backfill struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cursor of the last file visited.
+	After         []byte `protobuf:"bytes,1,opt,name=after,proto3" json:"after,omitempty"`
+	Done          bool   `protobuf:"varint,2,opt,name=done,proto3" json:"done,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Backfill) Reset() {
+	*x = Backfill{}
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Backfill) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Backfill) ProtoMessage() {}
+
+func (x *Backfill) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Backfill.ProtoReflect.Descriptor instead.
+func (*Backfill) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *Backfill) GetAfter() []byte {
+	if x != nil {
+		return x.After
+	}
+	return nil
+}
+
+func (x *Backfill) GetDone() bool {
+	if x != nil {
+		return x.Done
+	}
+	return false
+}
+
+// OwnerUsage is the usage of one owner in a space.
+type OwnerUsage struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Files     int64                  `protobuf:"zigzag64,1,opt,name=files,proto3" json:"files,omitempty"`
+	Bytes     int64                  `protobuf:"zigzag64,2,opt,name=bytes,proto3" json:"bytes,omitempty"`
+	Uploading int64                  `protobuf:"zigzag64,3,opt,name=uploading,proto3" json:"uploading,omitempty"`
+	// The declared lengths of unfinished uploads.
+	UploadingBytes int64 `protobuf:"zigzag64,4,opt,name=uploading_bytes,json=uploadingBytes,proto3" json:"uploading_bytes,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *OwnerUsage) Reset() {
+	*x = OwnerUsage{}
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *OwnerUsage) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*OwnerUsage) ProtoMessage() {}
+
+func (x *OwnerUsage) ProtoReflect() protoreflect.Message {
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use OwnerUsage.ProtoReflect.Descriptor instead.
+func (*OwnerUsage) Descriptor() ([]byte, []int) {
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *OwnerUsage) GetFiles() int64 {
+	if x != nil {
+		return x.Files
+	}
+	return 0
+}
+
+func (x *OwnerUsage) GetBytes() int64 {
+	if x != nil {
+		return x.Bytes
+	}
+	return 0
+}
+
+func (x *OwnerUsage) GetUploading() int64 {
+	if x != nil {
+		return x.Uploading
+	}
+	return 0
+}
+
+func (x *OwnerUsage) GetUploadingBytes() int64 {
+	if x != nil {
+		return x.UploadingBytes
+	}
+	return 0
+}
+
 type TypeUsage struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	ContentType   string                 `protobuf:"bytes,1,opt,name=content_type,json=contentType,proto3" json:"content_type,omitempty"`
@@ -1226,7 +1376,7 @@ type TypeUsage struct {
 
 func (x *TypeUsage) Reset() {
 	*x = TypeUsage{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1238,7 +1388,7 @@ func (x *TypeUsage) String() string {
 func (*TypeUsage) ProtoMessage() {}
 
 func (x *TypeUsage) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[10]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1251,7 +1401,7 @@ func (x *TypeUsage) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TypeUsage.ProtoReflect.Descriptor instead.
 func (*TypeUsage) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{10}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *TypeUsage) GetContentType() string {
@@ -1289,7 +1439,7 @@ type Day struct {
 
 func (x *Day) Reset() {
 	*x = Day{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1301,7 +1451,7 @@ func (x *Day) String() string {
 func (*Day) ProtoMessage() {}
 
 func (x *Day) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[11]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1314,7 +1464,7 @@ func (x *Day) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Day.ProtoReflect.Descriptor instead.
 func (*Day) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{11}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *Day) GetDay() uint32 {
@@ -1364,7 +1514,7 @@ type Keyed struct {
 
 func (x *Keyed) Reset() {
 	*x = Keyed{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1526,7 @@ func (x *Keyed) String() string {
 func (*Keyed) ProtoMessage() {}
 
 func (x *Keyed) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[12]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1539,7 @@ func (x *Keyed) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Keyed.ProtoReflect.Descriptor instead.
 func (*Keyed) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{12}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *Keyed) GetFile() []byte {
@@ -1414,7 +1564,7 @@ type Empty struct {
 
 func (x *Empty) Reset() {
 	*x = Empty{}
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1426,7 +1576,7 @@ func (x *Empty) String() string {
 func (*Empty) ProtoMessage() {}
 
 func (x *Empty) ProtoReflect() protoreflect.Message {
-	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[13]
+	mi := &file_holdfast_filestate_v1_rows_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1439,14 +1589,14 @@ func (x *Empty) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Empty.ProtoReflect.Descriptor instead.
 func (*Empty) Descriptor() ([]byte, []int) {
-	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{13}
+	return file_holdfast_filestate_v1_rows_proto_rawDescGZIP(), []int{15}
 }
 
 var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xec\v\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xac\f\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1500,7 +1650,13 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\bannounce\x18) \x01(\bR\bannounce\x12\x10\n" +
 	"\x03key\x18* \x01(\fR\x03key\x12 \n" +
 	"\vfingerprint\x18+ \x01(\fR\vfingerprint\x12%\n" +
-	"\x0esingle_request\x18, \x01(\bR\rsingleRequest\x12*\n" +
+	"\x0esingle_request\x18, \x01(\bR\rsingleRequest\x12\x1e\n" +
+	"\n" +
+	"backfilled\x18< \x01(\bR\n" +
+	"backfilled\x12\x1e\n" +
+	"\n" +
+	"unreserved\x18= \x01(\bR\n" +
+	"unreserved\x12*\n" +
 	"\x11counts_as_pending\x18- \x01(\bR\x0fcountsAsPending\"/\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -1538,13 +1694,23 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x06recent\x18\x05 \x03(\v2\x1f.holdfast.filestate.v1.DownloadR\x06recent\"K\n" +
 	"\bDownload\x12\x16\n" +
 	"\x06client\x18\x01 \x01(\fR\x06client\x12'\n" +
-	"\x0fresumable_until\x18\x02 \x01(\x03R\x0eresumableUntil\"\x98\x01\n" +
+	"\x0fresumable_until\x18\x02 \x01(\x03R\x0eresumableUntil\"\xd5\x01\n" +
 	"\x05Usage\x126\n" +
 	"\x05types\x18\x01 \x03(\v2 .holdfast.filestate.v1.TypeUsageR\x05types\x12\x1f\n" +
 	"\vother_bytes\x18\x02 \x01(\x12R\n" +
 	"otherBytes\x12\x1c\n" +
 	"\tuploading\x18\x03 \x01(\x12R\tuploading\x12\x18\n" +
-	"\anotices\x18\x04 \x01(\x12R\anotices\"Z\n" +
+	"\anotices\x18\x04 \x01(\x12R\anotices\x12;\n" +
+	"\bbackfill\x18\x05 \x01(\v2\x1f.holdfast.filestate.v1.BackfillR\bbackfill\"4\n" +
+	"\bBackfill\x12\x14\n" +
+	"\x05after\x18\x01 \x01(\fR\x05after\x12\x12\n" +
+	"\x04done\x18\x02 \x01(\bR\x04done\"\x7f\n" +
+	"\n" +
+	"OwnerUsage\x12\x14\n" +
+	"\x05files\x18\x01 \x01(\x12R\x05files\x12\x14\n" +
+	"\x05bytes\x18\x02 \x01(\x12R\x05bytes\x12\x1c\n" +
+	"\tuploading\x18\x03 \x01(\x12R\tuploading\x12'\n" +
+	"\x0fuploading_bytes\x18\x04 \x01(\x12R\x0euploadingBytes\"Z\n" +
 	"\tTypeUsage\x12!\n" +
 	"\fcontent_type\x18\x01 \x01(\tR\vcontentType\x12\x14\n" +
 	"\x05files\x18\x02 \x01(\x12R\x05files\x12\x14\n" +
@@ -1589,25 +1755,27 @@ func file_holdfast_filestate_v1_rows_proto_rawDescGZIP() []byte {
 }
 
 var file_holdfast_filestate_v1_rows_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_holdfast_filestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 14)
+var file_holdfast_filestate_v1_rows_proto_msgTypes = make([]protoimpl.MessageInfo, 16)
 var file_holdfast_filestate_v1_rows_proto_goTypes = []any{
-	(Kind)(0),         // 0: holdfast.filestate.v1.Kind
-	(Phase)(0),        // 1: holdfast.filestate.v1.Phase
-	(Verdict)(0),      // 2: holdfast.filestate.v1.Verdict
-	(*File)(nil),      // 3: holdfast.filestate.v1.File
-	(*Entry)(nil),     // 4: holdfast.filestate.v1.Entry
-	(*Segment)(nil),   // 5: holdfast.filestate.v1.Segment
-	(*Page)(nil),      // 6: holdfast.filestate.v1.Page
-	(*Part)(nil),      // 7: holdfast.filestate.v1.Part
-	(*Step)(nil),      // 8: holdfast.filestate.v1.Step
-	(*Derived)(nil),   // 9: holdfast.filestate.v1.Derived
-	(*Share)(nil),     // 10: holdfast.filestate.v1.Share
-	(*Download)(nil),  // 11: holdfast.filestate.v1.Download
-	(*Usage)(nil),     // 12: holdfast.filestate.v1.Usage
-	(*TypeUsage)(nil), // 13: holdfast.filestate.v1.TypeUsage
-	(*Day)(nil),       // 14: holdfast.filestate.v1.Day
-	(*Keyed)(nil),     // 15: holdfast.filestate.v1.Keyed
-	(*Empty)(nil),     // 16: holdfast.filestate.v1.Empty
+	(Kind)(0),          // 0: holdfast.filestate.v1.Kind
+	(Phase)(0),         // 1: holdfast.filestate.v1.Phase
+	(Verdict)(0),       // 2: holdfast.filestate.v1.Verdict
+	(*File)(nil),       // 3: holdfast.filestate.v1.File
+	(*Entry)(nil),      // 4: holdfast.filestate.v1.Entry
+	(*Segment)(nil),    // 5: holdfast.filestate.v1.Segment
+	(*Page)(nil),       // 6: holdfast.filestate.v1.Page
+	(*Part)(nil),       // 7: holdfast.filestate.v1.Part
+	(*Step)(nil),       // 8: holdfast.filestate.v1.Step
+	(*Derived)(nil),    // 9: holdfast.filestate.v1.Derived
+	(*Share)(nil),      // 10: holdfast.filestate.v1.Share
+	(*Download)(nil),   // 11: holdfast.filestate.v1.Download
+	(*Usage)(nil),      // 12: holdfast.filestate.v1.Usage
+	(*Backfill)(nil),   // 13: holdfast.filestate.v1.Backfill
+	(*OwnerUsage)(nil), // 14: holdfast.filestate.v1.OwnerUsage
+	(*TypeUsage)(nil),  // 15: holdfast.filestate.v1.TypeUsage
+	(*Day)(nil),        // 16: holdfast.filestate.v1.Day
+	(*Keyed)(nil),      // 17: holdfast.filestate.v1.Keyed
+	(*Empty)(nil),      // 18: holdfast.filestate.v1.Empty
 }
 var file_holdfast_filestate_v1_rows_proto_depIdxs = []int32{
 	0,  // 0: holdfast.filestate.v1.File.kind:type_name -> holdfast.filestate.v1.Kind
@@ -1621,12 +1789,13 @@ var file_holdfast_filestate_v1_rows_proto_depIdxs = []int32{
 	4,  // 8: holdfast.filestate.v1.Step.metadata:type_name -> holdfast.filestate.v1.Entry
 	2,  // 9: holdfast.filestate.v1.Step.previous_verdict:type_name -> holdfast.filestate.v1.Verdict
 	11, // 10: holdfast.filestate.v1.Share.recent:type_name -> holdfast.filestate.v1.Download
-	13, // 11: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
-	12, // [12:12] is the sub-list for method output_type
-	12, // [12:12] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	15, // 11: holdfast.filestate.v1.Usage.types:type_name -> holdfast.filestate.v1.TypeUsage
+	13, // 12: holdfast.filestate.v1.Usage.backfill:type_name -> holdfast.filestate.v1.Backfill
+	13, // [13:13] is the sub-list for method output_type
+	13, // [13:13] is the sub-list for method input_type
+	13, // [13:13] is the sub-list for extension type_name
+	13, // [13:13] is the sub-list for extension extendee
+	0,  // [0:13] is the sub-list for field type_name
 }
 
 func init() { file_holdfast_filestate_v1_rows_proto_init() }
@@ -1640,7 +1809,7 @@ func file_holdfast_filestate_v1_rows_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_holdfast_filestate_v1_rows_proto_rawDesc), len(file_holdfast_filestate_v1_rows_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   14,
+			NumMessages:   16,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

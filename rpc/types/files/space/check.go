@@ -51,6 +51,7 @@ func normalize(s *pb.FileSpace) error {
 	var c check.Fields
 	c.Between("max_bytes", float64(s.GetMaxBytes()), 1, maxFileBytes)
 	c.Between("quota_bytes", float64(s.GetQuotaBytes()), 0, quota.MaxBytes)
+	c.Between("owner_quota_bytes", float64(s.GetOwnerQuotaBytes()), 0, quota.MaxBytes)
 	c.Between("expire_days", float64(s.GetExpireDays()), 0, maxDays)
 	c.AtMost("types", len(s.Types), maxTypes, "entries")
 	c.AtMost("steps", len(s.Steps), maxSteps, "entries")
@@ -93,6 +94,9 @@ func NormalizeType(name string) (string, error) {
 		return name, nil
 	}
 
+	if name == audioWebM { // the detector only knows it as an alias of video/webm
+		return name, nil
+	}
 	if known := mimetype.Lookup(name); known != nil {
 		normal, _, _ := strings.Cut(known.String(), ";")
 		return normal, nil

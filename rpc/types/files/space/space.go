@@ -6,6 +6,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"fmt"
 	"slices"
 	"strings"
 	"time"
@@ -15,6 +16,7 @@ import (
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
 	"github.com/holdfastdb/holdfast/fsm/catalog"
+	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	"github.com/holdfastdb/holdfast/rpc/container"
 	"github.com/holdfastdb/holdfast/rpc/container/quota"
 	"github.com/holdfastdb/holdfast/rpc/security/access"
@@ -198,6 +200,9 @@ func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error)
 	if len(req.RequiredSteps) > 0 && !serve.AllHaveLevel(s.env.Node, fsm.FileReviewLevel) {
 		return nil, fsm.ErrTooNew
 	}
+	if req.GetOwnerQuotaBytes() != 0 && !serve.AllHaveLevel(s.env.Node, machine.OwnersLevel) {
+		return nil, fmt.Errorf("%w: owner_quota_bytes", fsm.ErrTooNew)
+	}
 
 	old, space, err := s.containers.Put(ctx, req.Space, req.Revision, func(old *pb.StoredFileSpace) (*pb.StoredFileSpace, error) {
 		return s.applyRequest(ctx, req, old)
@@ -209,6 +214,7 @@ func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error)
 	if old != nil {
 		warnAboutChanges(ctx, old.Space, space)
 		warnAboutRequiredSteps(ctx, old.Space, space)
+		s.warnAboutQuotas(ctx, old, space)
 	}
 	if old.GetSpace().GetWebhookUrl() != "" && req.WebhookUrl != nil && *req.WebhookUrl == "" {
 		serve.Warnf(ctx, "the webhook is removed, and the events that it has not received yet are dropped")
@@ -321,6 +327,16 @@ func warnAboutRequiredSteps(ctx context.Context, old, space *pb.FileSpace) {
 		if step != pb.Scan && !slices.Contains(space.RequiredSteps, step) {
 			serve.Warnf(ctx, "new files are now served without passing the step %s", step)
 		}
+	}
+}
+
+// warnAboutQuotas warns about quotas that were removed. space is a result of show.
+func (s *Set) warnAboutQuotas(ctx context.Context, old *pb.StoredFileSpace, space *pb.FileSpace) {
+	if space.GetQuotaBytes() == 0 && s.effectiveQuota(old.Space.GetQuotaBytes(), old.HasDefaultQuota) != 0 {
+		serve.Warnf(ctx, "the space no longer has a quota")
+	}
+	if space.GetOwnerQuotaBytes() == 0 && old.Space.GetOwnerQuotaBytes() != 0 {
+		serve.Warnf(ctx, "owners no longer have a quota: one user can fill the space")
 	}
 }
 

@@ -32,7 +32,9 @@ func (s *Store) Create(ctx context.Context, f *state.File) (*Upload, error) {
 		return nil, err
 	}
 
-	done, err := s.reserve(ctx, s.spaces.Of(f.Space), f.Size)
+	// Declaring a length costs nothing, so an end user's declaration must not take the space's quota away from other users.
+	f.Unreserved = f.Owner != "" && serve.AllHaveLevel(s.node, machine.OwnersLevel)
+	done, err := s.reserve(ctx, f, growth{length: f.Size})
 	if err != nil {
 		return nil, err
 	}
@@ -159,7 +161,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 func (s *Store) prepareCompleteFile(req *state.Create, head, digest []byte) error {
 	f := req.File
 	if f.Kind != state.Kind_PARTIAL {
-		f.ContentType = detectType(head)
+		f.ContentType = s.detectType(f, head)
 	}
 
 	if reason := s.rejectionReason(f, f.ContentType, digest); reason != "" {

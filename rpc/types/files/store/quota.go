@@ -3,8 +3,9 @@ package store
 import (
 	"context"
 	"net/http"
+	"sync"
 
-	pb "github.com/holdfastdb/holdfast/api/pb/files"
+	"github.com/holdfastdb/holdfast/fsm"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/container/quota"
@@ -50,18 +51,128 @@ func (u *Usage) UsedBytes() int64 {
 	return used
 }
 
-// reserve counts bytes against the quota of a space, or rejects them with status 413. The caller must call done once the command
-// that uses the bytes has been committed or has failed.
-func (s *Store) reserve(ctx context.Context, space *pb.FileSpace, bytes int64) (done func(), _ error) {
-	measure := func(ctx context.Context) (quota.Usage, error) {
-		sum, err := s.Usage(ctx, space.Space, 0)
-		return quota.Usage{Used: sum.UsedBytes(), PendingDeletion: sum.PendingBytes}, err
+// OwnerUsage returns the usage of one owner in a space. During a rolling upgrade, the error is fsm.ErrTooNew.
+func (s *Store) OwnerUsage(ctx context.Context, space, owner string) (*state.OwnerUsage, error) {
+	if !serve.AllHaveLevel(s.node, machine.OwnersLevel) {
+		return nil, fsm.ErrTooNew
 	}
 
-	done, err := s.quotas.Reserve(ctx, quota.Container{ID: space.Space, Kind: "space", Quota: s.spaces.QuotaOf(space), Measure: measure}, bytes)
+	sum := &state.OwnerUsage{}
+	query := Call(machine.OpOwnerUsage, &state.ReadOwnerUsage{Space: space, Owner: owner})
+	err := serve.EachShard(ctx, s.node, query, func(_ uint32, result []byte) error {
+		var part state.OwnerUsage
+		if err := part.UnmarshalVT(result); err != nil {
+			return err
+		}
+
+		machine.MergeOwnerUsage(sum, &part)
+		return nil
+	})
+	return sum, err
+}
+
+// growth is what one command adds to an upload, in bytes.
+type growth struct {
+	// length is the increase of the declared length, or of the offset while no length is declared.
+	length int64
+	// received is the size of the part that the command appends.
+	received int64
+}
+
+// reserve counts an upload's growth against the quotas of its owner and its space, or rejects it with status 413. The caller must call
+// done once the command has been committed or has failed.
+func (s *Store) reserve(ctx context.Context, f *state.File, g growth) (done func(), _ error) {
+	if f.Kind == state.Kind_DERIVED { // the original was accepted, so its processing must not fail on a quota
+		return func() {}, nil
+	}
+
+	ownerDone, err := s.reserveForOwner(ctx, f, g.length)
 	if err != nil {
+		return nil, err
+	}
+
+	spaceDone, err := s.reserveInSpace(ctx, f, g)
+	if err != nil {
+		ownerDone()
 		s.uploads.WithLabelValues(eventOverQuota).Inc()
 		return nil, rejectf(http.StatusRequestEntityTooLarge, "%v", err)
 	}
-	return done, nil
+
+	return func() {
+		spaceDone()
+		ownerDone()
+	}, nil
+}
+
+func (s *Store) reserveInSpace(ctx context.Context, f *state.File, g growth) (done func(), _ error) {
+	space := quota.Container{ID: f.Space, Kind: "space", Quota: s.spaces.QuotaOf(s.spaces.Of(f.Space))}
+	space.Measure = func(ctx context.Context) (quota.Usage, error) {
+		sum, err := s.Usage(ctx, space.ID, 0)
+		return quota.Usage{Used: sum.UsedBytes(), PendingDeletion: sum.PendingBytes}, err
+	}
+
+	if !f.Unreserved {
+		return s.quotas.Reserve(ctx, space, g.length)
+	}
+
+	// Reject a length that cannot fit before the client sends the content.
+	if err := s.quotas.CheckRoom(ctx, space, g.length); err != nil {
+		return nil, err
+	}
+	return s.quotas.Reserve(ctx, space, g.received)
+}
+
+// reserveForOwner checks bytes against the owner's current usage. Until done is called, the owner's other uploads through this node
+// wait, so that each sees the usage of those before it.
+func (s *Store) reserveForOwner(ctx context.Context, f *state.File, bytes int64) (done func(), _ error) {
+	limit := s.spaces.Of(f.Space).GetOwnerQuotaBytes()
+	if limit == 0 || f.Owner == "" || bytes <= 0 {
+		return func() {}, nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, serve.RequestTimeout)
+	defer cancel()
+	unlock, err := s.owners.lock(ctx, f.Space+"\x00"+f.Owner)
+	if err != nil {
+		return nil, serve.Errorf(serve.Unavailable, "timed out behind the owner's other uploads: retry")
+	}
+
+	usage, err := s.OwnerUsage(ctx, f.Space, f.Owner)
+	if err != nil {
+		unlock()
+		return nil, serve.Errorf(serve.Unavailable, "cannot check the owner's quota, retry: %v", err)
+	}
+
+	if used := usage.Bytes + usage.UploadingBytes; used+bytes > limit {
+		unlock()
+		s.uploads.WithLabelValues(eventOverQuota).Inc()
+		return nil, rejectf(http.StatusRequestEntityTooLarge,
+			"the owner uses %d bytes of a quota of %d, and cannot add %d: delete files, or raise the space's owner_quota_bytes", used, limit, bytes)
+	}
+	return unlock, nil
+}
+
+// keyedMutex is a set of mutexes, one for each key. The zero value is ready to use.
+type keyedMutex struct {
+	held sync.Map // key → a channel that is closed on unlock
+}
+
+// lock acquires the mutex of a key, or returns the error of ctx.
+func (m *keyedMutex) lock(ctx context.Context, key string) (unlock func(), _ error) {
+	released := make(chan struct{})
+	for {
+		holder, isHeld := m.held.LoadOrStore(key, released)
+		if !isHeld {
+			return func() {
+				m.held.Delete(key)
+				close(released)
+			}, nil
+		}
+
+		select {
+		case <-holder.(chan struct{}):
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
 }

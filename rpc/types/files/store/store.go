@@ -30,6 +30,7 @@ type Store struct {
 	downloads *blobs.Downloads
 	spaces    *space.Set
 	quotas    quota.Tracker
+	owners    keyedMutex // serializes the quota checks of each owner
 
 	apiKeyBuffers, publicBuffers bufferLimits
 	// writers maps a file id, as a string, to the *partWriter of the latest request on this node that is writing to the file.

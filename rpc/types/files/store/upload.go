@@ -14,8 +14,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/gabriel-vasile/mimetype"
-
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	records "github.com/holdfastdb/holdfast/fsm/blobs"
 	machine "github.com/holdfastdb/holdfast/fsm/types/files"
@@ -76,9 +74,18 @@ func (u *Upload) recordOutcome() error {
 }
 
 // detectType detects the media type from a file's first bytes, and returns it without parameters.
-func detectType(head []byte) string {
-	contentType, _, _ := strings.Cut(mimetype.Detect(head).String(), ";")
-	return contentType
+func (s *Store) detectType(f *state.File, head []byte) string {
+	if f.Kind == state.Kind_DERIVED { // the space's types do not apply
+		return space.DetectType(nil, head, space.Hints{})
+	}
+
+	hints := space.Hints{Name: f.Name}
+	for _, entry := range f.Metadata {
+		if entry.Key == "filetype" { // the convention of tus clients
+			hints.DeclaredType = entry.Value
+		}
+	}
+	return space.DetectType(s.spaces.Of(f.Space), head, hints)
 }
 
 // rejectionReason returns why a file must be rejected, or "". contentType and digest are empty while they are unknown.
@@ -163,7 +170,7 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	}
 
 	settings := s.spaces.Of(f.Space)
-	done, err := s.reserve(ctx, settings, max(size, end)-max(f.Size, f.Offset))
+	done, err := s.reserve(ctx, f, growth{length: max(size, end) - max(f.Size, f.Offset), received: int64(len(data))})
 	if err != nil {
 		return err
 	}
@@ -204,7 +211,7 @@ func (u *Upload) buildAppend(data []byte, isLast bool) (*state.Append, error) {
 		// Accumulate the file's first headSize bytes across parts, so that a tiny first part cannot evade type detection.
 		req.Head = slices.Concat(f.Head, data[:min(len(data), headSize-len(f.Head))])
 		if isComplete := len(req.Head) == headSize || isLast; isComplete && f.Kind != state.Kind_PARTIAL {
-			req.ContentType = detectType(req.Head)
+			req.ContentType = u.store.detectType(f, req.Head)
 			req.Head = nil
 		}
 	}

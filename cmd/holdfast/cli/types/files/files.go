@@ -29,6 +29,7 @@ func New(c *cli.CLI) *cobra.Command {
 			Method: service + "ListFiles", Args: []string{"space"}, Columns: []string{"file_id", "name", "size", "content_type", "state", "owner", "created_at"},
 			Flags: cli.Help{
 				"owner": "only this user's files", "tag": "only files with this tag", "type": "only this type, such as image/png or image/*",
+				"name": "only files with this name, ignoring case", "name_contains": "only files whose name contains this text",
 				"sha256": "only files with this digest", "word": "only documents with this word",
 				"page_size": "entries per page (default 100)", "page_token": "continue an earlier list",
 			},
@@ -91,7 +92,7 @@ func New(c *cli.CLI) *cobra.Command {
 
 func newSpace(c *cli.CLI) *cobra.Command {
 	name := []string{"space"}
-	columns := []string{"space", "max_bytes", "quota_bytes", "types", "steps", "public", "revision"}
+	columns := []string{"space", "max_bytes", "quota_bytes", "owner_quota_bytes", "types", "steps", "public", "revision"}
 	allColumns := append([]string{"required_steps", "images", "serve_unscanned", "cdn_url", "storage_class", "expire_days", "webhook_url", "webhook_paused"}, columns...)
 	allColumns = append(allColumns, "webhook_delivery.state", "webhook_delivery.error")
 	return c.CommandGroup("space", "Manage spaces, which hold the settings for their files",
@@ -101,7 +102,8 @@ func newSpace(c *cli.CLI) *cobra.Command {
 			Method:  service + "PutSpace", Args: name, Columns: columns, Vertical: true,
 			Flags: cli.Help{
 				"max_bytes": "maximum file size in bytes (default 10 GiB)", "quota_bytes": "maximum total size in bytes; 0 for no limit (default 20 GiB; 1 TiB with a bucket)",
-				"types as type": "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
+				"owner_quota_bytes": "maximum total size of one owner's files in bytes; 0 for no limit (default 0)",
+				"types as type":     "allowed type, such as image/*; repeatable", "steps as step": "scan, image, video, text, or the name of a custom step; repeatable",
 				"required_steps as required-step": "step that a file must pass before it is served; repeatable",
 				"images as image":                 "derived image, as name=NAME,width=PIXELS,height=PIXELS,format=jpeg|png|webp,crop=true; repeatable", "serve_unscanned": "serve files that the scanner could not check",
 				"public": "serve the files without a credential", "cdn_url": "base of the URLs of a public space", "storage_class": "storage class in the bucket",
@@ -115,6 +117,11 @@ func newSpace(c *cli.CLI) *cobra.Command {
 			Flags: cli.Help{"page_size": "entries per page (default 100)", "page_token": "continue an earlier list"},
 		},
 		cli.RPCCommand{Use: "usage SPACE", Short: "Show what a space stores", Example: "  holdfast file space usage photos", Method: service + "GetUsage", Args: name, Table: usageTable},
+		cli.RPCCommand{
+			Use: "owner-usage SPACE OWNER", Short: "Show what one owner stores in a space", Example: "  holdfast file space owner-usage photos ann",
+			Method: service + "GetOwnerUsage", Args: []string{"space", "owner"},
+			Columns: []string{"files", "bytes", "uploading", "used_bytes", "quota_bytes"}, Vertical: true,
+		},
 		cli.RPCCommand{
 			Use: "delete SPACE", Short: "Delete a space that has no files", Example: "  holdfast file space delete photos",
 			Method: service + "DeleteSpace", Args: name, Flags: cli.Help{"revision": cli.RevisionHelp},
