@@ -145,11 +145,13 @@ func TestHeadTakesOverFromOpenRequestOnAnotherNode(t *testing.T) {
 		time.Sleep(time.Second)
 
 		_, head := b.send(second, "HEAD", target.Path, nil)
+		offset, err := strconv.Atoi(head.Get("Upload-Offset"))
+		b.must(err)
 		time.Sleep(10 * time.Second) // the first node tries to store its buffer
 
-		status, _ := b.send(second, "PATCH", target.Path, []byte("abcdef"), "Content-Type", chunkType, "Upload-Offset", head.Get("Upload-Offset"))
+		status, _ := b.send(second, "PATCH", target.Path, []byte("abcdef")[offset:], "Content-Type", chunkType, "Upload-Offset", fmt.Sprint(offset))
 		if status != http.StatusNoContent {
-			b.t.Errorf("PATCH at the offset %q from HEAD: got status %d, want 204", head.Get("Upload-Offset"), status)
+			b.t.Errorf("PATCH at the offset %d from HEAD: got status %d, want 204", offset, status)
 		}
 	})
 }
