@@ -136,7 +136,8 @@ func TestHeadTakesOverFromOpenRequestOnAnotherNode(t *testing.T) {
 		target, err := url.Parse(created.Get("Location"))
 		b.must(err)
 
-		stale, err := b.net.Host(clientIPs[2]).Dial(b.t.Context(), fmt.Sprintf("%s:%d", first.ip, httpPort))
+		// The browser's requests would reset a connection from the browser's own address, because each starts a new host.
+		stale, err := b.net.Host("10.0.2.1").Dial(b.t.Context(), fmt.Sprintf("%s:%d", first.ip, httpPort))
 		b.must(err)
 		defer stale.Close()
 		_, err = fmt.Fprintf(stale, "PATCH %s HTTP/1.1\r\nHost: %s\r\nTus-Resumable: 1.0.0\r\nContent-Type: %s\r\n"+
@@ -145,13 +146,14 @@ func TestHeadTakesOverFromOpenRequestOnAnotherNode(t *testing.T) {
 		time.Sleep(time.Second)
 
 		_, head := b.send(second, "HEAD", target.Path, nil)
-		offset, err := strconv.Atoi(head.Get("Upload-Offset"))
-		b.must(err)
+		if offset := head.Get("Upload-Offset"); offset != "0" {
+			b.t.Fatalf("got the offset %q, want 0 while the first node still buffers its bytes", offset)
+		}
 		time.Sleep(10 * time.Second) // the first node tries to store its buffer
 
-		status, _ := b.send(second, "PATCH", target.Path, []byte("abcdef")[offset:], "Content-Type", chunkType, "Upload-Offset", fmt.Sprint(offset))
+		status, _ := b.send(second, "PATCH", target.Path, []byte("abcdef"), "Content-Type", chunkType, "Upload-Offset", "0")
 		if status != http.StatusNoContent {
-			b.t.Errorf("PATCH at the offset %d from HEAD: got status %d, want 204", offset, status)
+			b.t.Errorf("PATCH at the offset from HEAD: got status %d, want 204", status)
 		}
 	})
 }
