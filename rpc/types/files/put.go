@@ -133,6 +133,13 @@ func (s *service) receive(r *http.Request, f *state.File) (*state.File, error) {
 		return nil, serve.Invalidf("the checksum must be the base64 of the digest's bytes, not of its hexadecimal digits")
 	}
 
+	// An empty file is complete as soon as it is created, so verify it first.
+	if r.ContentLength == 0 {
+		if err := body.Verify(); err != nil {
+			return nil, err
+		}
+	}
+
 	f.Size = max(r.ContentLength, 0)
 	f.Deferred = r.ContentLength < 0
 	f.Key = s.signer.IdempotencyKey(r.Context(), f, r.Header.Get(options.HeaderKey))

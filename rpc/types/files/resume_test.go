@@ -135,6 +135,50 @@ func TestBodyIsStoredOnlyIfItMatchesItsChecksum(t *testing.T) {
 	})
 }
 
+// slowReader returns one byte per interval.
+type slowReader struct {
+	io.Reader
+	interval time.Duration
+}
+
+func (r slowReader) Read(p []byte) (int, error) {
+	time.Sleep(r.interval)
+	return r.Reader.Read(p[:1])
+}
+
+func contentMD5(data []byte) []string {
+	sum := md5.Sum(data)
+	return []string{"Content-MD5", base64.StdEncoding.EncodeToString(sum[:])}
+}
+
+func TestUploadDoesNotExpireWhileBodyWithChecksumArrives(t *testing.T) {
+	withNode(t, func(n *node) {
+		data := random(40)
+		body := slowReader{bytes.NewReader(data), 20 * time.Second}
+		id := n.do("POST", "/spaces/s/files", body, contentMD5(data)...).wantStatus(http.StatusOK).field("file_id")
+		n.expectFile(id, data)
+	})
+}
+
+func TestEmptyBodyWithWrongChecksumCreatesNoFile(t *testing.T) {
+	withNode(t, func(n *node) {
+		header := append(contentMD5([]byte("hello")), "Idempotency-Key", "k")
+		n.do("POST", "/spaces/s/files", strings.NewReader(""), header...).wantStatus(http.StatusBadRequest)
+		n.do("POST", "/spaces/s/files", strings.NewReader("hello"), header...).wantStatus(http.StatusOK)
+		n.usage().wantFields("files", "1")
+	})
+}
+
+func TestHexChecksumCoversChunkUnlessItIsTheDigestOfTheFile(t *testing.T) {
+	withNode(t, func(n *node) {
+		encoded := base64.StdEncoding.EncodeToString([]byte(digest([]byte("a"))))
+		u := n.create(2)
+		u.patch(0, []byte("x"), "Content-Digest", "sha-256=:"+encoded+":").wantStatus(http.StatusBadRequest)
+		u.patch(0, []byte("x"), "Upload-Checksum", "sha256 "+encoded).wantStatus(460)
+		u.patch(0, []byte("a"), "Upload-Checksum", "sha256 "+encoded).wantStatus(http.StatusNoContent)
+	})
+}
+
 func TestUploadInOneRequestVerifiesChecksumHeaders(t *testing.T) {
 	withNode(t, func(n *node) {
 		md5Sum := md5.Sum([]byte("hello"))

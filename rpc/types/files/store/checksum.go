@@ -15,6 +15,7 @@ import (
 	"net/http"
 	"strings"
 
+	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
 	"github.com/holdfastdb/holdfast/rpc/serve"
 )
 
@@ -87,13 +88,23 @@ func (b *Body) expect(header, algorithm, digest string) error {
 	}
 
 	// tus-php sends the digest of the whole file with every request, and encodes it in hex first.
-	if raw, err := hex.DecodeString(string(want)); err == nil && len(raw) == sha256.Size && algorithm == "sha256" {
+	raw, err := hex.DecodeString(string(want))
+	if err == nil && len(raw) == sha256.Size && header == "Upload-Checksum" && algorithm == "sha256" {
 		b.FileSHA256 = string(want)
 		return nil
 	}
 
 	b.checksums = append(b.checksums, checksum{header: header, want: want, got: newHash()})
 	return nil
+}
+
+// Continues declares that the body is a chunk of f. A FileSHA256 that f was not created with then counts as the checksum of the
+// chunk, because nothing else would verify it. Partial uploads are exempt: tus-php sends them the digest of the joined file.
+func (b *Body) Continues(f *state.File) {
+	want, _ := hex.DecodeString(b.FileSHA256) // cannot fail: expect has decoded it
+	if len(want) > 0 && f.Kind != state.Kind_PARTIAL && !bytes.Equal(want, f.ExpectedSha256) {
+		b.checksums = append(b.checksums, checksum{header: "Upload-Checksum", want: want, got: sha256.New()})
+	}
 }
 
 // Read implements io.Reader.
@@ -109,8 +120,8 @@ func (b *Body) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// verify compares the bytes that have been read with the checksums.
-func (b *Body) verify() error {
+// Verify compares the bytes that have been read with the checksums. It returns a RejectedError if they differ.
+func (b *Body) Verify() error {
 	if b.readErr != nil {
 		return serve.Errorf(serve.Unavailable, "the body has ended early: %v", b.readErr)
 	}

@@ -12,6 +12,8 @@ import (
 
 // staging holds back the appends of a body until its checksum is verified. Their blobs are already stored.
 type staging struct {
+	// stored is the upload without the staged appends.
+	stored  *Upload
 	appends []*state.Append
 	// releases end the quota reservations of the appends.
 	releases []func()
@@ -30,10 +32,10 @@ func (u *Upload) Write(ctx context.Context, r io.Reader, body *Body) (int64, err
 	}
 
 	// The draft's row runs ahead of the stored one.
-	draft := &Upload{store: u.store, File: proto.CloneOf(u.File), staging: &staging{}}
+	draft := &Upload{store: u.store, File: proto.CloneOf(u.File), staging: &staging{stored: u}}
 	_, err := draft.writeParts(ctx, r)
 	if err == nil {
-		err = body.verify()
+		err = body.Verify()
 	}
 
 	start := u.File.Offset
@@ -64,13 +66,16 @@ func (u *Upload) stage(ctx context.Context, req *state.Append) error {
 		f.Phase = state.Phase_FINISHED
 		return nil
 	}
+	return u.staging.stored.renew(ctx)
+}
 
-	// Stop if another request has taken over. Otherwise many requests could each stage a whole file, for the quota of one.
-	stored, err := u.store.Find(ctx, f.Id)
-	if err == nil && stored.Writer != f.Writer {
-		return ErrOffsetMismatch
-	}
-	return err
+// renew postpones the upload's expiry with an empty append, because a body can take longer to arrive than an idle upload is kept.
+// It fails if another request has taken over. Otherwise many requests could each stage a whole file, for the quota of one.
+func (u *Upload) renew(ctx context.Context) error {
+	f := u.File
+	return u.propose(ctx, &state.Append{
+		File: f.Id, Offset: f.Offset, Writer: f.Writer, HashState: f.HashState, Head: f.Head, ContentType: f.ContentType,
+	})
 }
 
 // discard frees the blob of a staged part, with an append whose offset cannot match.

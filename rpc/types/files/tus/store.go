@@ -199,6 +199,7 @@ func (s dataStore) resume(req *request, u *store.Upload) error {
 	case http.MethodHead:
 		err = u.TakeOver(req.ctx)
 	case http.MethodPatch:
+		req.body.Continues(u.File)
 		offset, _ := strconv.ParseInt(req.header.Get("Upload-Offset"), 10, 64) // tusd has validated it
 		err = u.TakeOverAt(req.ctx, offset)
 		if err == nil && offset != u.File.Offset { // tusd responds with 409, but omits the right offset
