@@ -28,7 +28,7 @@ const (
 	Waiting  StepState = filespb.Waiting // the step has no task yet
 	Running  StepState = filespb.Running // the step has a task
 	Done     StepState = filespb.Done
-	Skipped  StepState = filespb.Skipped // the step does not apply to the file
+	Skipped  StepState = filespb.Skipped // the step does not apply to the file, or the worker cannot process it
 	Failed   StepState = filespb.Failed
 	Rejected StepState = filespb.Rejected // the step has rejected the file, which is then Refused
 )

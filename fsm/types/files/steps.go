@@ -96,7 +96,7 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 		return nil, fsm.Errorf(fsm.Conflict, "the step must wait for the scan")
 	}
 
-	words := slices.Compact(slices.Sorted(slices.Values(slices.Concat(f.Words, req.Words))))
+	words := wordsAfter(f, step, req)
 	if len(words) > maxWords {
 		return nil, fsm.Errorf(fsm.Invalid, "with the words of other steps, the file would have more than %d", maxWords)
 	}
@@ -111,6 +111,10 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 		hadRejected := HasRejected(f, step)
 		storeResult(f, step, req)
 		f.Words = words
+		if tx.Level() >= ReviewLevel && replacesFindings(req) {
+			step.Words = req.Words
+		}
+
 		if step.Name == pb.Scan {
 			wakeLeader(tx, f) // the other steps are due now
 		}
@@ -124,14 +128,34 @@ func report(tx *fsm.Tx, req *state.Report) (*state.File, error) {
 	})
 }
 
+// replacesFindings reports whether a report replaces the metadata and the words of its step. A rerun that has not examined the file
+// leaves them in place.
+func replacesFindings(req *state.Report) bool {
+	return req.Step.Run == 0 || (req.Step.State != pb.Failed && req.Step.State != pb.Skipped)
+}
+
+// wordsAfter returns the sorted words of f after a report for one of its steps.
+func wordsAfter(f *state.File, step *state.Step, req *state.Report) []string {
+	if !replacesFindings(req) {
+		return f.Words
+	}
+
+	words := slices.DeleteFunc(slices.Clone(f.Words), func(word string) bool { return slices.Contains(step.Words, word) })
+	for _, other := range f.Steps {
+		if other != step {
+			words = append(words, other.Words...)
+		}
+	}
+	return slices.Compact(slices.Sorted(slices.Values(append(words, req.Words...))))
+}
+
 // storeResult copies a report to its step, and to the fields of the file that depend on it.
 func storeResult(f *state.File, step *state.Step, req *state.Report) {
 	step.State = req.Step.State
 	step.Reason = req.Step.Reason
 	step.Abandoned = req.Step.Abandoned
 
-	// A rerun that fails leaves the earlier findings in place.
-	if step.Run == 0 || step.State != pb.Failed {
+	if replacesFindings(req) {
 		step.Metadata = req.Step.Metadata
 	}
 
@@ -172,7 +196,9 @@ func recordLeaderWork(tx *fsm.Tx, req *state.Checked) (*state.Empty, error) {
 		}
 	}
 
-	if req.Noticed == f.Notice {
+	// If the file has changed during the delivery, its pending event may be a newer one of the same type.
+	mayBeNewer := tx.Level() >= ReviewLevel && req.Revision != f.Revision
+	if req.Noticed == f.Notice && !mayBeNewer {
 		before := tallyOf(f)
 		f.Notice = ""
 		if err := updateUsage(tx, f.Space, before, tallyOf(f)); err != nil {

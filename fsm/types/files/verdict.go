@@ -1,6 +1,8 @@
 package files
 
 import (
+	"strings"
+
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	"github.com/holdfastdb/holdfast/fsm"
 	state "github.com/holdfastdb/holdfast/fsm/types/files/filestate"
@@ -22,10 +24,31 @@ func VerdictOf(f *state.File, step *state.Step) state.Verdict {
 		return scanVerdict(f.Scan)
 	case step.State == pb.Rejected:
 		return state.Verdict_REJECTED
-	case step.State == pb.Done, step.State == pb.Skipped && !wasCutShort(step):
+	case step.State == pb.Done, step.State == pb.Skipped && skipPasses(f, step):
 		return state.Verdict_PASSED
 	}
 	return step.PreviousVerdict
+}
+
+// skipPasses reports whether a skipped step has passed f. It has only if there was nothing to check: a built-in step that applies to
+// the file's type is skipped because the worker lacks a tool or a decoder. A skip never overturns a rejection.
+func skipPasses(f *state.File, step *state.Step) bool {
+	isBuiltIn := step.Name == pb.Image || step.Name == pb.Video || step.Name == pb.Text
+	if isBuiltIn && StepApplies(step.Name, f.ContentType) {
+		return false
+	}
+	return !wasCutShort(step) && step.PreviousVerdict != state.Verdict_REJECTED
+}
+
+// StepApplies reports whether a step applies to a content type.
+func StepApplies(step, contentType string) bool {
+	switch step {
+	case pb.Image, pb.Video:
+		return strings.HasPrefix(contentType, step+"/")
+	case pb.Text:
+		return strings.HasPrefix(contentType, "text/") || contentType == "application/pdf"
+	}
+	return true
 }
 
 func scanVerdict(scan string) state.Verdict {
@@ -118,6 +141,7 @@ func rerun(tx *fsm.Tx, req *state.Rerun) (*state.File, error) {
 
 		step.Required = req.Step.Required
 		if isUnfinished(req.Step) {
+			f.Announce = true // the webhook may have been added after the upload
 			startRun(f, step)
 			wakeLeader(tx, f)
 		}

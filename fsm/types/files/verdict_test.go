@@ -95,3 +95,20 @@ func TestRejectionSendsEventOnlyFromReviewLevel(t *testing.T) {
 		}
 	}
 }
+
+func TestRerunSendsEventThatAnEarlierDeliveryCannotClear(t *testing.T) {
+	w := newTestCluster(t)
+	ref := &state.Ref{File: idOf("file")}
+	do[state.File](w, OpCreate, &state.Create{File: &state.File{Id: ref.File, Space: "s"}, Ending: &state.Ending{}})
+	runStep := func(run uint32) *state.File {
+		do[state.File](w, OpRerun, &state.Rerun{Ref: ref, Step: &state.Step{Name: "a", State: pb.Waiting}})
+		return do[state.File](w, OpReport, &state.Report{Ref: ref, Step: &state.Step{Name: "a", State: pb.Done, Run: run}})
+	}
+
+	delivered := runStep(1)
+	runStep(2)
+	do[state.Empty](w, OpChecked, &state.Checked{File: ref.File, Revision: delivered.Revision, Noticed: delivered.Notice})
+	if got := do[state.File](w, OpFile, ref).Notice; got != pb.EventReady {
+		t.Errorf("got the event %q, want %q", got, pb.EventReady)
+	}
+}

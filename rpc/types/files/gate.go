@@ -30,7 +30,7 @@ func checkServable(f *state.File, settings *pb.FileSpace) error {
 	case machine.StateOf(f) == pb.Uploading:
 		return &store.RejectedError{Status: http.StatusConflict, Reason: "the upload of the file is not complete"}
 	case machine.StateOf(f) == pb.Refused:
-		return forbidden("the file was rejected: " + f.Reason)
+		return forbidden("the file was rejected") // without the reason, which a moderator may have written: anyone with a link sees this
 	case !machine.IsVerified(f):
 		return errVerificationPending
 	}

@@ -155,3 +155,59 @@ func TestSpacesTakeTurnsInTheQueue(t *testing.T) {
 		n.do("GET", "/queues/files/tasks?state=ready&fairness_key=s", nil).wantFields("tasks.count", "4")
 	})
 }
+
+func TestSkippedStepPassesOnlyIfThereWasNothingToCheck(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace(`"steps": ["video", "text", "moderate"], "required_steps": ["video", "text", "moderate"]`)
+		id := n.put("", []byte("hello"))
+		n.report(id, "moderate", "skipped")
+		n.report(id, "text", "skipped").wantFields("state", "processing")
+		n.content(id).wantStatus(http.StatusForbidden)
+
+		n.rerun(id, "text")
+		n.reportRun(id, "text", "done", 1).wantFields("state", "ready", "steps.0.state", "skipped")
+
+		n.rerun(id, "moderate")
+		n.reportRun(id, "moderate", "rejected", 1)
+		n.rerun(id, "moderate")
+		n.reportRun(id, "moderate", "skipped", 2).wantFields("state", "refused")
+	})
+}
+
+func TestDownloadDoesNotRevealWhyFileWasRejected(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace(`"steps": ["moderate"], "public": true`)
+		id := n.put("", []byte("hello"))
+		n.doJSON("POST", "/files/"+id+"/steps/moderate", `{"state": "rejected", "reason": "reported by Bob"}`).wantStatus(http.StatusOK)
+		if got := n.doPublic("GET", "/files/"+id+"/content", nil).wantStatus(http.StatusForbidden).Body.String(); strings.Contains(got, "Bob") {
+			n.t.Errorf("got %s, want a response without the reason", got)
+		}
+	})
+}
+
+func TestRerunReplacesOnlyTheWordsOfItsStep(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace(`"steps": ["text", "label"]`)
+		id := n.put("", []byte("hello"))
+		n.doJSON("POST", "/files/"+id+"/steps/text", `{"state": "done", "words": ["hello", "pet"]}`)
+		n.doJSON("POST", "/files/"+id+"/steps/label", `{"state": "done", "words": ["cat", "pet"]}`)
+		n.rerun(id, "label")
+		n.doJSON("POST", "/files/"+id+"/steps/label", `{"state": "done", "run": 1, "words": ["dog"]}`)
+		n.rerun(id, "text")
+		n.reportRun(id, "text", "skipped", 1)
+
+		for word, count := range map[string]string{"hello": "1", "pet": "1", "dog": "1", "cat": "0"} {
+			n.do("GET", "/spaces/s/files?word="+word, nil).wantFields("files.count", count)
+		}
+	})
+}
+
+func TestPutSpaceWarnsAboutCachedAndDerivedFiles(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace(`"steps": ["image"], "public": true, "images": [{"name": "a.jpg", "width": 10}]`)
+		n.doJSON("PUT", "/spaces/s", `{"required_steps": ["image"], "images": [{"name": "a.jpg", "width": 20}]}`).wantFields(
+			"warnings.1", "caches may still serve the files that are now held back, and no event is sent for them: purge them",
+			"warnings.2", "existing files keep their a.jpg, even after a rerun: to convert them again, give the size a new name",
+		)
+	})
+}

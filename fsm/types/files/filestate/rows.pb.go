@@ -865,8 +865,10 @@ type Step struct {
 	Run uint32 `protobuf:"varint,8,opt,name=run,proto3" json:"run,omitempty"`
 	// The verdict of earlier runs, which applies until this run has one.
 	PreviousVerdict Verdict `protobuf:"varint,9,opt,name=previous_verdict,json=previousVerdict,proto3,enum=holdfast.filestate.v1.Verdict" json:"previous_verdict,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// The words that this step has added to the file, so that a rerun can replace them. Empty before feature level 18.
+	Words         []string `protobuf:"bytes,10,rep,name=words,proto3" json:"words,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Step) Reset() {
@@ -960,6 +962,13 @@ func (x *Step) GetPreviousVerdict() Verdict {
 		return x.PreviousVerdict
 	}
 	return Verdict_UNDECIDED
+}
+
+func (x *Step) GetWords() []string {
+	if x != nil {
+		return x.Words
+	}
+	return nil
 }
 
 type Derived struct {
@@ -1669,7 +1678,7 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\x05parts\x18\x01 \x03(\v2\x1b.holdfast.filestate.v1.PartR\x05parts\".\n" +
 	"\x04Part\x12\x12\n" +
 	"\x04blob\x18\x01 \x01(\fR\x04blob\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x03R\x04size\"\xad\x02\n" +
+	"\x04size\x18\x02 \x01(\x03R\x04size\"\xc3\x02\n" +
 	"\x04Step\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05state\x18\x02 \x01(\tR\x05state\x12\x16\n" +
@@ -1679,7 +1688,9 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\tabandoned\x18\x06 \x01(\bR\tabandoned\x12\x1a\n" +
 	"\brequired\x18\a \x01(\bR\brequired\x12\x10\n" +
 	"\x03run\x18\b \x01(\rR\x03run\x12I\n" +
-	"\x10previous_verdict\x18\t \x01(\x0e2\x1e.holdfast.filestate.v1.VerdictR\x0fpreviousVerdict\"d\n" +
+	"\x10previous_verdict\x18\t \x01(\x0e2\x1e.holdfast.filestate.v1.VerdictR\x0fpreviousVerdict\x12\x14\n" +
+	"\x05words\x18\n" +
+	" \x03(\tR\x05words\"d\n" +
 	"\aDerived\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x0e\n" +
 	"\x02id\x18\x02 \x01(\fR\x02id\x12\x12\n" +

@@ -214,6 +214,7 @@ func (s *Set) Put(ctx context.Context, req *pb.FileSpace) (*pb.FileSpace, error)
 	if old != nil {
 		warnAboutChanges(ctx, old.Space, space)
 		warnAboutRequiredSteps(ctx, old.Space, space)
+		warnAboutExistingFiles(ctx, old.Space, space)
 		s.warnAboutQuotas(ctx, old, space)
 	}
 	if old.GetSpace().GetWebhookUrl() != "" && req.WebhookUrl != nil && *req.WebhookUrl == "" {
@@ -326,6 +327,22 @@ func warnAboutRequiredSteps(ctx context.Context, old, space *pb.FileSpace) {
 	for _, step := range old.RequiredSteps {
 		if step != pb.Scan && !slices.Contains(space.RequiredSteps, step) {
 			serve.Warnf(ctx, "new files are now served without passing the step %s", step)
+		}
+	}
+}
+
+// warnAboutExistingFiles warns about changes that do not reach the cached copies or the derived files of existing files.
+func warnAboutExistingFiles(ctx context.Context, old, space *pb.FileSpace) {
+	needsScan := func(s *pb.FileSpace) bool { return slices.Contains(s.Steps, pb.Scan) && !s.GetServeUnscanned() }
+	isNewlyRequired := func(step string) bool { return step != pb.Scan && !slices.Contains(old.RequiredSteps, step) }
+	holdsBackMore := slices.ContainsFunc(space.RequiredSteps, isNewlyRequired) || (needsScan(space) && !needsScan(old))
+	if holdsBackMore && old.GetPublic() && space.GetPublic() {
+		serve.Warnf(ctx, "caches may still serve the files that are now held back, and no event is sent for them: purge them")
+	}
+
+	for _, size := range space.Images {
+		if slices.ContainsFunc(old.Images, func(was *pb.ImageSize) bool { return was.Name == size.Name && !proto.Equal(was, size) }) {
+			serve.Warnf(ctx, "existing files keep their %s, even after a rerun: to convert them again, give the size a new name", size.Name)
 		}
 	}
 }

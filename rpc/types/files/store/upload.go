@@ -12,7 +12,6 @@ import (
 	"math"
 	"net/http"
 	"slices"
-	"strings"
 
 	pb "github.com/holdfastdb/holdfast/api/pb/files"
 	records "github.com/holdfastdb/holdfast/fsm/blobs"
@@ -116,22 +115,11 @@ func (s *Store) endingOf(f *state.File, contentType string, digest []byte) *stat
 // NewStep returns the initial state of a step for a file of the given type.
 func NewStep(settings *pb.FileSpace, name, contentType string) *state.Step {
 	step := &state.Step{Name: name, State: pb.Waiting, Required: name != pb.Scan && slices.Contains(settings.RequiredSteps, name)}
-	if !stepApplies(name, contentType) {
+	if !machine.StepApplies(name, contentType) {
 		step.State = pb.Skipped
 		step.Reason = "it is not for the type " + contentType
 	}
 	return step
-}
-
-// stepApplies reports whether a step applies to a content type.
-func stepApplies(step, contentType string) bool {
-	switch step {
-	case pb.Image, pb.Video:
-		return strings.HasPrefix(contentType, step+"/")
-	case pb.Text:
-		return strings.HasPrefix(contentType, "text/") || contentType == "application/pdf"
-	}
-	return true
 }
 
 // DeclareLength sets the length of an upload that has none. If all bytes have arrived, that finishes the file.
