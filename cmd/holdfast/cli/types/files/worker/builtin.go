@@ -11,12 +11,14 @@ import (
 	"image/gif"
 	"image/jpeg"
 	"image/png"
-	"io"
 	"math"
 	"os"
 	"slices"
 
 	"github.com/kovidgoyal/imaging"
+	lenientjpeg "github.com/kovidgoyal/imaging/jpeg"
+	"github.com/kovidgoyal/imaging/prism/meta/autometa"
+	"github.com/kovidgoyal/imaging/prism/meta/icc"
 
 	"github.com/holdfastdb/holdfast/client/files"
 )
@@ -26,9 +28,10 @@ import (
 type builtInDecoder struct {
 	data        []byte
 	header      image.Config
-	format      string      // as returned by image.DecodeConfig
-	orientation string      // the value of the EXIF tag
-	picture     image.Image // nil until the first render
+	format      string       // as returned by image.DecodeConfig
+	orientation string       // the value of the EXIF tag
+	picture     image.Image  // nil until the first render
+	profile     *icc.Profile // of picture; nil means sRGB
 }
 
 func openBuiltIn(orientation string) (*builtInDecoder, error) {
@@ -38,6 +41,9 @@ func openBuiltIn(orientation string) (*builtInDecoder, error) {
 	}
 
 	header, format, err := image.DecodeConfig(bytes.NewReader(data))
+	if format == "jpeg" { // the standard library rejects some kinds of chroma subsampling
+		header, err = lenientjpeg.DecodeConfig(bytes.NewReader(data))
+	}
 	return &builtInDecoder{data: data, header: header, format: format, orientation: orientation}, err
 }
 
@@ -58,6 +64,13 @@ func (d *builtInDecoder) render(_ context.Context, size files.ImageSize, path st
 		if d.picture, err = d.load(); err != nil {
 			return fmt.Errorf("cannot decode the image: %w", err)
 		}
+		d.profile = readProfile(d.data)
+
+		// Resizing yields RGB, to which a CMYK profile no longer applies.
+		if _, isCMYK := d.picture.(*image.CMYK); isCMYK && d.profile != nil {
+			d.picture = applyProfile(d.picture, d.profile)
+			d.profile = nil
+		}
 	}
 
 	// Rotate after resizing, which avoids a copy of the full image.
@@ -65,6 +78,11 @@ func (d *builtInDecoder) render(_ context.Context, size files.ImageSize, path st
 		size.Width, size.Height = size.Height, size.Width
 	}
 	picture := applyOrientation(resize(d.picture, size), d.orientation)
+
+	// Convert after resizing, because a megapixel takes about a second. picture may still be d.picture, which other sizes need.
+	if d.profile != nil {
+		picture = applyProfile(imaging.Clone(picture), d.profile)
+	}
 
 	var out bytes.Buffer
 	if size.Format == files.PNG {
@@ -80,12 +98,12 @@ func (d *builtInDecoder) render(_ context.Context, size files.ImageSize, path st
 	return os.WriteFile(path, out.Bytes(), 0o600)
 }
 
-// load decodes the first frame and converts it to sRGB.
+// load decodes the first frame.
 func (d *builtInDecoder) load() (image.Image, error) {
 	switch d.format {
 	case "jpeg":
 		// Some cameras omit the end-of-image marker. A second marker is harmless.
-		return decodeWithProfile(append(d.data, 0xff, 0xd9), jpeg.Decode)
+		return lenientjpeg.Decode(bytes.NewReader(append(d.data, 0xff, 0xd9)))
 	case "png":
 		return decodePNG(d.data)
 	}
@@ -101,14 +119,27 @@ func (d *builtInDecoder) load() (image.Image, error) {
 	return canvas, nil
 }
 
-// decodeWithProfile decodes an image and applies its color profile, because derived images do not keep the profile. If that fails, the
-// profile may be corrupt, so it retries with decodePlain.
-func decodeWithProfile(data []byte, decodePlain func(io.Reader) (image.Image, error)) (image.Image, error) {
-	picture, err := imaging.Decode(bytes.NewReader(data), imaging.Backends(imaging.GO_IMAGE), imaging.AutoOrientation(false))
-	if err != nil {
-		return decodePlain(bytes.NewReader(data))
+// readProfile returns the color profile of an image, or nil if it has none or a corrupt one.
+func readProfile(data []byte) *icc.Profile {
+	metadata, _, err := autometa.Load(bytes.NewReader(data))
+	if err != nil || metadata == nil {
+		return nil
 	}
-	return picture, nil
+
+	profile, err := metadata.ICCProfile()
+	if err != nil {
+		return nil
+	}
+	return profile
+}
+
+// applyProfile converts an image to sRGB, and may modify it. It ignores a profile that does not fit the image, as browsers do.
+func applyProfile(picture image.Image, profile *icc.Profile) image.Image {
+	converted, err := imaging.ConvertToSRGB(profile, imaging.Relative, true, picture)
+	if err != nil {
+		return picture
+	}
+	return converted
 }
 
 // resize scales an image down to fit size, or to cover it if size.Crop is set. It preserves the aspect ratio.

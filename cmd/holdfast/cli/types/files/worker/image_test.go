@@ -2,6 +2,7 @@ package worker
 
 import (
 	"bytes"
+	"compress/zlib"
 	"encoding/binary"
 	"hash/crc32"
 	"image"
@@ -94,15 +95,50 @@ func TestJPEGWithoutEndMarkerIsDecoded(t *testing.T) {
 	must(t, err)
 }
 
-func TestLinearPNGIsConvertedToSRGB(t *testing.T) {
+// withChunk inserts a chunk after the header of a PNG.
+func withChunk(plain []byte, name string, data []byte) []byte {
 	const headerSize = 33 // the signature and the IHDR chunk
-	plain := grayPNG(t, 8, 8)
-	gamma := binary.BigEndian.AppendUint32([]byte("gAMA"), 100_000)
-	chunk := binary.BigEndian.AppendUint32(slices.Concat([]byte{0, 0, 0, 4}, gamma), crc32.ChecksumIEEE(gamma))
+	chunk := slices.Concat(binary.BigEndian.AppendUint32(nil, uint32(len(data))), []byte(name), data)
+	chunk = binary.BigEndian.AppendUint32(chunk, crc32.ChecksumIEEE(chunk[4:]))
+	return slices.Concat(plain[:headerSize], chunk, plain[headerSize:])
+}
 
-	_, err := decodeWithoutVips(t, slices.Concat(plain[:headerSize], chunk, plain[headerSize:]), files.ImageSize{Name: "a", Format: files.PNG})
+func TestLinearPNGIsConvertedToSRGB(t *testing.T) {
+	data := withChunk(grayPNG(t, 8, 8), "gAMA", binary.BigEndian.AppendUint32(nil, 100_000))
+
+	_, err := decodeWithoutVips(t, data, files.ImageSize{Name: "a", Format: files.PNG})
 	must(t, err)
 	if got := color.GrayModel.Convert(readDerived(t, "a").At(4, 4)).(color.Gray).Y; got != 188 {
 		t.Errorf("got %d, want 188, which is half of the light in sRGB", got)
+	}
+}
+
+// linearGrayProfile returns an ICC profile whose only tag is a tone curve without points, which is the identity.
+func linearGrayProfile() []byte {
+	const header = "\x00\x00\x00\x9c\x00\x00\x00\x00\x02\x10\x00\x00mntrGRAYXYZ "
+	const d50 = "\x00\x00\xf6\xd6\x00\x01\x00\x00\x00\x00\xd3\x2d"
+	profile := make([]byte, 0x9c)
+	copy(profile, header)
+	copy(profile[36:], "acsp")
+	copy(profile[68:], d50)
+	copy(profile[128:], "\x00\x00\x00\x01kTRC\x00\x00\x00\x90\x00\x00\x00\x0ccurv")
+	return profile
+}
+
+func TestColorProfileIsAppliedOnceToEachSize(t *testing.T) {
+	chunk := bytes.NewBufferString("linear\x00\x00")
+	compressor := zlib.NewWriter(chunk)
+	_, err := compressor.Write(linearGrayProfile())
+	must(t, err)
+	must(t, compressor.Close())
+
+	sizes := []files.ImageSize{{Name: "full", Format: files.PNG}, {Name: "half", Width: 4, Format: files.PNG}}
+	_, err = decodeWithoutVips(t, withChunk(grayPNG(t, 8, 8), "iCCP", chunk.Bytes()), sizes...)
+	must(t, err)
+
+	for _, size := range sizes {
+		if got := color.GrayModel.Convert(readDerived(t, size.Name).At(2, 2)).(color.Gray).Y; got != 188 {
+			t.Errorf("%s: got %d, want 188, which is half of the light in sRGB", size.Name, got)
+		}
 	}
 }

@@ -10,16 +10,9 @@ import (
 	"math"
 )
 
-// pngInfo holds the properties of a PNG that determine how to convert it to sRGB.
-type pngInfo struct {
-	// gamma is the value of the gAMA chunk. It is 0 if the image needs no gamma correction.
-	gamma      float64
-	hasProfile bool
-	isAnimated bool
-}
-
-// readPNGInfo reads the chunks that precede the pixel data. It stops at a malformed chunk, which the decoder reports later.
-func readPNGInfo(r io.ReaderAt) (info pngInfo) {
+// readPNGGamma returns the value of the gAMA chunk, or 0 if the image needs no gamma correction. It stops at a malformed chunk, which
+// the decoder reports later.
+func readPNGGamma(r io.ReaderAt) (gamma float64) {
 	const signatureSize, chunkOverhead = 8, 12 // bytes; a chunk has a length, a type and a checksum
 	const gammaUnit, sRGBGamma = 100_000, 1 / 2.2
 
@@ -32,37 +25,27 @@ func readPNGInfo(r io.ReaderAt) (info pngInfo) {
 
 		switch string(chunk[4:8]) {
 		case "gAMA":
-			info.gamma = float64(binary.BigEndian.Uint32(chunk[8:])) / gammaUnit
-		case "iCCP":
-			info.hasProfile = true
-		case "sRGB", "cICP":
+			gamma = float64(binary.BigEndian.Uint32(chunk[8:])) / gammaUnit
+		case "iCCP", "sRGB", "cICP":
 			declaresColorSpace = true
-		case "acTL":
-			info.isAnimated = true
 		}
 	}
 
 	// The PNG specification gives the other color chunks precedence over gAMA.
-	if info.hasProfile || declaresColorSpace || math.Abs(info.gamma-sRGBGamma) < 0.01 {
-		info.gamma = 0
+	if declaresColorSpace || math.Abs(gamma-sRGBGamma) < 0.01 {
+		return 0
 	}
-	return info
+	return gamma
 }
 
-// decodePNG decodes the first frame of a PNG and converts it to sRGB.
+// decodePNG decodes the first frame of a PNG and corrects its gamma.
 func decodePNG(data []byte) (image.Image, error) {
-	// decodeWithProfile would decode every frame of an animation, so the pixel limit would not bound its memory use.
-	info := readPNGInfo(bytes.NewReader(data))
-	if info.hasProfile && !info.isAnimated {
-		return decodeWithProfile(data, png.Decode)
-	}
-
 	picture, err := png.Decode(bytes.NewReader(data))
 	if err != nil {
 		return nil, err
 	}
-	if info.gamma != 0 {
-		return correctGamma(picture, info.gamma), nil
+	if gamma := readPNGGamma(bytes.NewReader(data)); gamma != 0 {
+		return correctGamma(picture, gamma), nil
 	}
 	return picture, nil
 }

@@ -93,7 +93,7 @@ func openVips(ctx context.Context, loader string) (*vipsDecoder, error) {
 			return nil, err
 		}
 		defer input.Close()
-		d.needsGamma = readPNGInfo(input).gamma != 0
+		d.needsGamma = readPNGGamma(input) != 0
 	}
 	return d, nil
 }
