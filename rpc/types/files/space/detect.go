@@ -93,7 +93,7 @@ var refinements = map[string][]refinement{
 	"video/x-ms-asf":  {{"audio/x-ms-wma", ".wma"}},
 }
 
-// narrowerTypes returns the other types that a file of the detected type has, according to its audio tracks or the hints.
+// narrowerTypes returns the other types that a file of the detected type has, according to its codecs or the hints.
 func narrowerTypes(detected string, head []byte, hints Hints) (types []string) {
 	// The detector knows only some HTML tags, and takes others for text.
 	if bytes.HasPrefix(bytes.TrimSpace(head), []byte("<")) {
@@ -114,6 +114,12 @@ func narrowerTypes(detected string, head []byte, hints Hints) (types []string) {
 		}
 	case "audio/mp4", "audio/x-m4a": // two names for one format
 		types = append(types, "audio/mp4", "audio/x-m4a")
+	case "image/heic": // HEIF with one particular codec
+		types = append(types, "image/heif")
+	case "image/heif": // the major brand is generic, so the codec is among the compatible brands
+		if has("heic") || has("heix") {
+			types = append(types, "image/heic")
+		}
 	}
 
 	extension := strings.ToLower(path.Ext(hints.Name))
