@@ -2,6 +2,8 @@ package files
 
 import (
 	"bytes"
+	"crypto/sha1"
+	"encoding/base64"
 	"net/http"
 	"net/url"
 	"slices"
@@ -45,6 +47,22 @@ func TestConcurrentUploadsThroughOneNodeFillOwnerQuotaExactly(t *testing.T) {
 		uploads.Wait()
 
 		n.do("GET", "/spaces/s/owners/ann/usage", nil).wantFields("used_bytes", "1000")
+	})
+}
+
+func TestBodyWithChecksumAndNoDeclaredLengthCountsAsAWhole(t *testing.T) {
+	withNode(t, func(n *node) {
+		n.putSpace(`"owner_quota_bytes": 20000000`)
+		data := random(9 * mib) // two parts
+		sum := sha1.Sum(data)
+		header := []string{"Upload-Checksum", "sha1 " + base64.StdEncoding.EncodeToString(sum[:])}
+		u := n.do("POST", "/spaces/s/uploads?owner=ann", nil, "Tus-Resumable", "1.0.0", "Upload-Defer-Length", "1").upload()
+		u.patch(0, data, header...).wantStatus(http.StatusNoContent)
+
+		// Each part would fit by itself.
+		n.putSpace(`"owner_quota_bytes": 18000000`)
+		u.patch(len(data), data, header...).wantStatus(http.StatusRequestEntityTooLarge)
+		u.expectOffset(len(data))
 	})
 }
 

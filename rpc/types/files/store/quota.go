@@ -82,10 +82,6 @@ type growth struct {
 // reserve counts an upload's growth against the quotas of its owner and its space, or rejects it with status 413. The caller must call
 // done once the command has been committed or has failed.
 func (s *Store) reserve(ctx context.Context, f *state.File, g growth) (done func(), _ error) {
-	if f.Kind == state.Kind_DERIVED { // the original was accepted, so its processing must not fail on a quota
-		return func() {}, nil
-	}
-
 	ownerDone, err := s.reserveForOwner(ctx, f, g.length)
 	if err != nil {
 		return nil, err
@@ -94,8 +90,7 @@ func (s *Store) reserve(ctx context.Context, f *state.File, g growth) (done func
 	spaceDone, err := s.reserveInSpace(ctx, f, g)
 	if err != nil {
 		ownerDone()
-		s.uploads.WithLabelValues(eventOverQuota).Inc()
-		return nil, rejectf(http.StatusRequestEntityTooLarge, "%v", err)
+		return nil, err
 	}
 
 	return func() {
@@ -104,7 +99,11 @@ func (s *Store) reserve(ctx context.Context, f *state.File, g growth) (done func
 	}, nil
 }
 
-func (s *Store) reserveInSpace(ctx context.Context, f *state.File, g growth) (done func(), _ error) {
+func (s *Store) reserveInSpace(ctx context.Context, f *state.File, g growth) (done func(), err error) {
+	if f.Kind == state.Kind_DERIVED { // the original was accepted, so its processing must not fail on a quota
+		return func() {}, nil
+	}
+
 	space := quota.Container{ID: f.Space, Kind: "space", Quota: s.spaces.QuotaOf(s.spaces.Of(f.Space))}
 	space.Measure = func(ctx context.Context) (quota.Usage, error) {
 		sum, err := s.Usage(ctx, space.ID, 0)
@@ -112,21 +111,23 @@ func (s *Store) reserveInSpace(ctx context.Context, f *state.File, g growth) (do
 	}
 
 	if !f.Unreserved {
-		return s.quotas.Reserve(ctx, space, g.length)
+		done, err = s.quotas.Reserve(ctx, space, g.length)
+	} else if err = s.quotas.CheckRoom(ctx, space, g.length); err == nil { // rejects a length that cannot fit before the content is sent
+		done, err = s.quotas.Reserve(ctx, space, g.received)
 	}
 
-	// Reject a length that cannot fit before the client sends the content.
-	if err := s.quotas.CheckRoom(ctx, space, g.length); err != nil {
-		return nil, err
+	if err != nil {
+		s.uploads.WithLabelValues(eventOverQuota).Inc()
+		return nil, rejectf(http.StatusRequestEntityTooLarge, "%v", err)
 	}
-	return s.quotas.Reserve(ctx, space, g.received)
+	return done, nil
 }
 
 // reserveForOwner checks bytes against the owner's current usage. Until done is called, the owner's other uploads through this node
 // wait, so that each sees the usage of those before it.
 func (s *Store) reserveForOwner(ctx context.Context, f *state.File, bytes int64) (done func(), _ error) {
 	limit := s.spaces.Of(f.Space).GetOwnerQuotaBytes()
-	if limit == 0 || f.Owner == "" || bytes <= 0 {
+	if limit == 0 || f.Owner == "" || f.Kind == state.Kind_DERIVED || bytes <= 0 {
 		return func() {}, nil
 	}
 

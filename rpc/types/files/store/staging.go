@@ -15,8 +15,10 @@ type staging struct {
 	// stored is the upload without the staged appends.
 	stored  *Upload
 	appends []*state.Append
-	// releases end the quota reservations of the appends.
+	// releases end the appends' reservations in the space's quota.
 	releases []func()
+	// length is the sum of growth.length over the appends.
+	length int64
 }
 
 // Write appends the content of r to the upload, and returns the number of bytes stored. r must read from body, or be body itself.
@@ -38,6 +40,13 @@ func (u *Upload) Write(ctx context.Context, r io.Reader, body *Body) (int64, err
 		err = body.Verify()
 	}
 
+	if err == nil {
+		var unlock func()
+		if unlock, err = u.store.reserveForOwner(ctx, u.File, draft.staging.length); err == nil {
+			defer unlock()
+		}
+	}
+
 	start := u.File.Offset
 	for _, req := range draft.staging.appends {
 		if err == nil {
@@ -51,6 +60,24 @@ func (u *Upload) Write(ctx context.Context, r io.Reader, body *Body) (int64, err
 		release()
 	}
 	return u.File.Offset - start, err
+}
+
+// reserveStaged is Store.reserve for an append that will be staged. It does not keep the owner's lock, which would block the body's own
+// next part and the owner's other uploads, so Write checks the owner's quota again before it commits.
+func (u *Upload) reserveStaged(ctx context.Context, g growth) error {
+	u.staging.length += g.length
+	unlock, err := u.store.reserveForOwner(ctx, u.File, u.staging.length)
+	if err != nil {
+		return err
+	}
+	unlock()
+
+	release, err := u.store.reserveInSpace(ctx, u.File, g)
+	if err != nil {
+		return err
+	}
+	u.staging.releases = append(u.staging.releases, release)
+	return nil
 }
 
 // stage records an append, and advances u.File as the shard will.

@@ -158,14 +158,15 @@ func (u *Upload) append(ctx context.Context, data []byte, length *int64) error {
 	}
 
 	settings := s.spaces.Of(f.Space)
-	done, err := s.reserve(ctx, f, growth{length: max(size, end) - max(f.Size, f.Offset), received: int64(len(data))})
-	if err != nil {
-		return err
-	}
+	g := growth{length: max(size, end) - max(f.Size, f.Offset), received: int64(len(data))}
 	if u.staging == nil {
+		done, err := s.reserve(ctx, f, g)
+		if err != nil {
+			return err
+		}
 		defer done()
-	} else {
-		u.staging.releases = append(u.staging.releases, done)
+	} else if err := u.reserveStaged(ctx, g); err != nil {
+		return err
 	}
 
 	if req.Length = length; len(data) > 0 {
