@@ -145,8 +145,9 @@ func (d *vipsDecoder) resize(ctx context.Context, size files.ImageSize, sideLimi
 	}
 
 	// Without an embedded profile the image is taken to be sRGB already, and a conversion would shift its colors.
+	// vips ignores a profile that lacks the requested intent, and the XYB profile of jpegli has only the perceptual one.
 	if d.hasProfile {
-		if _, err := runVips(ctx, "vips", append(args, "--export-profile", "srgb")...); err == nil {
+		if _, err := runVips(ctx, "vips", append(args, "--export-profile", "srgb", "--intent", "perceptual")...); err == nil {
 			return nil
 		}
 		d.hasProfile = false // the profile may be corrupt, so continue without it
