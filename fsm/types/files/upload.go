@@ -64,6 +64,9 @@ func create(tx *fsm.Tx, req *state.Create) (*state.File, error) {
 			partial.Segments = nil
 			partial.Head = nil
 			partial.Joined = true
+			if tx.Level() >= TakeOverLevel {
+				partial.JoinedInto = f.Id
+			}
 		})
 		if err != nil {
 			return nil, err

@@ -80,14 +80,44 @@ func TestTerminationKeepsCompleteFile(t *testing.T) {
 func TestPartialUploadThatCannotBeJoinedIsGone(t *testing.T) {
 	withNode(t, func(n *node) {
 		n.putSpace(`"types": ["text/plain"], "max_bytes": 10`)
-		for half, status := range map[string]int{
-			"a": http.StatusCreated, "\x01\x00": http.StatusUnprocessableEntity, "too long": http.StatusRequestEntityTooLarge,
-		} {
+		for half, status := range map[string]int{"\x01\x00": http.StatusUnprocessableEntity, "too long": http.StatusRequestEntityTooLarge} {
 			parts := []upload{n.partial([]byte(half)), n.partial([]byte(half))}
 			n.join(parts...).wantStatus(status)
 			parts[0].head().wantStatus(http.StatusNotFound)
 		}
-		n.usage().wantFields("used_bytes", "2")
+		n.usage().wantFields("used_bytes", "0")
+	})
+}
+
+func TestJoinedPartialUploadLastsAsLongAsItsFile(t *testing.T) {
+	withNode(t, func(n *node) {
+		parts := []upload{n.partial([]byte("a")), n.partial([]byte("b"))}
+		joined := n.join(parts...).upload()
+
+		// A client that has missed the response checks its parts, and joins them again.
+		parts[0].expectOffset(1)
+		parts[1].expectOffset(1)
+		if again := n.join(parts...).upload(); again.id != joined.id {
+			n.t.Errorf("got the files %s and %s, want one", joined.id, again.id)
+		}
+
+		n.do("DELETE", "/files/"+joined.id, nil).wantStatus(http.StatusOK)
+		parts[0].head().wantStatus(http.StatusNotFound)
+	})
+}
+
+func TestJoiningUsedPartsIntoAnotherFileMakesTheClientStartAgain(t *testing.T) {
+	withNode(t, func(n *node) {
+		for _, header := range [][]string{{"Upload-Metadata", "filename Yi50eHQ="}, {"Idempotency-Key", "second"}} {
+			parts := []upload{n.partial([]byte("a")), n.partial([]byte("b"))}
+			first := n.join(parts...).upload()
+
+			header = append(header, "Upload-Concat", "final;"+parts[0].url+" "+parts[1].url)
+			n.tryCreate(header...).wantStatus(http.StatusConflict)
+			parts[0].head().wantStatus(http.StatusNotFound)
+			parts[1].head().wantStatus(http.StatusNotFound)
+			n.content(first.id).wantStatus(http.StatusOK).wantBody([]byte("ab"))
+		}
 	})
 }
 

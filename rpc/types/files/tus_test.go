@@ -141,7 +141,6 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 			n.t.Errorf("got the files %s and %s, and %d blob rows (%d before); want one file and no new rows", joined.id, again.id, n.blobRows(), before)
 		}
 
-		n.join(parts[:2]...).wantStatus(http.StatusBadRequest)
 		joined.expectOffset(len(whole))
 		n.file(joined.id).wantFields("state", "ready", "sha256", "", "steps.0.name", "digest")
 		n.content(joined.id).wantStatus(http.StatusOK).wantBody(whole)
@@ -150,7 +149,7 @@ func TestPartialUploadsAreJoinedOnceWithoutMovingBytes(t *testing.T) {
 		n.do("DELETE", "/files/"+joined.id, nil).wantStatus(http.StatusOK)
 		n.join(parts...).wantStatus(http.StatusNotFound) // a late attempt does not bring the file back
 		n.advance(3 * time.Minute)
-		n.join(parts...).wantStatus(http.StatusBadRequest) // nor does it once the tombstone has expired
+		n.join(parts...).wantStatus(http.StatusConflict) // nor does it once the tombstone has expired
 		n.expectNoBlobs()
 	})
 }
@@ -163,7 +162,7 @@ func TestJoinedFileIsNotServedUntilDigestIsVerified(t *testing.T) {
 			n.content(joined.id).wantStatus(http.StatusForbidden, "Retry-After", "2")
 			n.doJSON("POST", "/files/"+joined.id+"/steps/digest", `{"state": "done", "sha256": %q}`, reported).wantFields("state", state)
 			n.tryCreate(header...).wantStatus(map[string]int{"ready": http.StatusCreated, "refused": http.StatusUnprocessableEntity}[state])
-			n.tryCreate(header[2:]...).wantStatus(http.StatusForbidden)
+			n.tryCreate(header[2:]...).wantStatus(http.StatusConflict)
 		}
 	})
 }

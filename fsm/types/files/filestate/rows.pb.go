@@ -214,8 +214,10 @@ type File struct {
 	Sha256         []byte `protobuf:"bytes,21,opt,name=sha256,proto3" json:"sha256,omitempty"`
 	ExpectedSha256 []byte `protobuf:"bytes,22,opt,name=expected_sha256,json=expectedSha256,proto3" json:"expected_sha256,omitempty"`
 	// The file was concatenated from partial uploads. For a partial upload: it has been used in a concatenation.
-	Joined bool    `protobuf:"varint,23,opt,name=joined,proto3" json:"joined,omitempty"`
-	Steps  []*Step `protobuf:"bytes,24,rep,name=steps,proto3" json:"steps,omitempty"`
+	Joined bool `protobuf:"varint,23,opt,name=joined,proto3" json:"joined,omitempty"`
+	// For a joined partial upload: the id of the resulting file. From feature level 18 on.
+	JoinedInto []byte  `protobuf:"bytes,62,opt,name=joined_into,json=joinedInto,proto3" json:"joined_into,omitempty"`
+	Steps      []*Step `protobuf:"bytes,24,rep,name=steps,proto3" json:"steps,omitempty"`
 	// The result of the "scan" step.
 	Scan      string     `protobuf:"bytes,25,opt,name=scan,proto3" json:"scan,omitempty"`
 	Derived   []*Derived `protobuf:"bytes,26,rep,name=derived,proto3" json:"derived,omitempty"`
@@ -462,6 +464,13 @@ func (x *File) GetJoined() bool {
 		return x.Joined
 	}
 	return false
+}
+
+func (x *File) GetJoinedInto() []byte {
+	if x != nil {
+		return x.JoinedInto
+	}
+	return nil
 }
 
 func (x *File) GetSteps() []*Step {
@@ -1605,7 +1614,7 @@ var File_holdfast_filestate_v1_rows_proto protoreflect.FileDescriptor
 
 const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"\n" +
-	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xac\f\n" +
+	" holdfast/filestate/v1/rows.proto\x12\x15holdfast.filestate.v1\"\xcd\f\n" +
 	"\x04File\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\fR\x02id\x12\x14\n" +
 	"\x05space\x18\x02 \x01(\tR\x05space\x12\x14\n" +
@@ -1634,7 +1643,9 @@ const file_holdfast_filestate_v1_rows_proto_rawDesc = "" +
 	"servedType\x12\x16\n" +
 	"\x06sha256\x18\x15 \x01(\fR\x06sha256\x12'\n" +
 	"\x0fexpected_sha256\x18\x16 \x01(\fR\x0eexpectedSha256\x12\x16\n" +
-	"\x06joined\x18\x17 \x01(\bR\x06joined\x121\n" +
+	"\x06joined\x18\x17 \x01(\bR\x06joined\x12\x1f\n" +
+	"\vjoined_into\x18> \x01(\fR\n" +
+	"joinedInto\x121\n" +
 	"\x05steps\x18\x18 \x03(\v2\x1b.holdfast.filestate.v1.StepR\x05steps\x12\x12\n" +
 	"\x04scan\x18\x19 \x01(\tR\x04scan\x128\n" +
 	"\aderived\x18\x1a \x03(\v2\x1e.holdfast.filestate.v1.DerivedR\aderived\x124\n" +

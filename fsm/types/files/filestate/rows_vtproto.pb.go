@@ -48,6 +48,15 @@ func (m *File) MarshalToSizedBufferVT(dAtA []byte) (int, error) {
 		i -= len(m.unknownFields)
 		copy(dAtA[i:], m.unknownFields)
 	}
+	if len(m.JoinedInto) > 0 {
+		i -= len(m.JoinedInto)
+		copy(dAtA[i:], m.JoinedInto)
+		i = protohelpers.EncodeVarint(dAtA, i, uint64(len(m.JoinedInto)))
+		i--
+		dAtA[i] = 0x3
+		i--
+		dAtA[i] = 0xf2
+	}
 	if m.Unreserved {
 		i--
 		if m.Unreserved {
@@ -1530,6 +1539,10 @@ func (m *File) SizeVT() (n int) {
 	}
 	if m.Unreserved {
 		n += 3
+	}
+	l = len(m.JoinedInto)
+	if l > 0 {
+		n += 2 + l + protohelpers.SizeOfVarint(uint64(l))
 	}
 	n += len(m.unknownFields)
 	return n
@@ -3196,6 +3209,40 @@ func (m *File) UnmarshalVT(dAtA []byte) error {
 				}
 			}
 			m.Unreserved = bool(v != 0)
+		case 62:
+			if wireType != 2 {
+				return fmt.Errorf("proto: wrong wireType = %d for field JoinedInto", wireType)
+			}
+			var byteLen int
+			for shift := uint(0); ; shift += 7 {
+				if shift >= 64 {
+					return protohelpers.ErrIntOverflow
+				}
+				if iNdEx >= l {
+					return io.ErrUnexpectedEOF
+				}
+				b := dAtA[iNdEx]
+				iNdEx++
+				byteLen |= int(b&0x7F) << shift
+				if b < 0x80 {
+					break
+				}
+			}
+			if byteLen < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			postIndex := iNdEx + byteLen
+			if postIndex < 0 {
+				return protohelpers.ErrInvalidLength
+			}
+			if postIndex > l {
+				return io.ErrUnexpectedEOF
+			}
+			m.JoinedInto = append(m.JoinedInto[:0], dAtA[iNdEx:postIndex]...)
+			if m.JoinedInto == nil {
+				m.JoinedInto = []byte{}
+			}
+			iNdEx = postIndex
 		default:
 			iNdEx = preIndex
 			skippy, err := protohelpers.Skip(dAtA[iNdEx:])

@@ -118,9 +118,10 @@ func CheckNotRejected(f *state.File) error {
 // The errors for a request that has the same idempotency key or partial uploads as an earlier one, but another file. They have no
 // serve.Kind, so that they do not become the key's stored result.
 var (
-	ErrKeyReused   = rejectf(http.StatusConflict, "the idempotency key or the partial uploads were already used for another file")
-	errShorterBody = rejectf(http.StatusConflict, "the idempotency key was already used for a longer file")
-	ErrOtherParts  = rejectf(http.StatusConflict, "the idempotency key was already used for a file with other parts")
+	ErrKeyReused     = rejectf(http.StatusConflict, "the idempotency key or the partial uploads were already used for another file")
+	errShorterBody   = rejectf(http.StatusConflict, "the idempotency key was already used for a longer file")
+	ErrAlreadyJoined = rejectf(http.StatusConflict, "the partial uploads are part of another file: upload them again")
+	ErrOtherParts    = rejectf(http.StatusConflict, "the idempotency key was already used for a file with other parts")
 )
 
 // Join creates a file by concatenating complete partial uploads of the same space and owner, without copying their content. f.Key must
@@ -141,7 +142,7 @@ func (s *Store) Join(ctx context.Context, f *state.File, partials []*state.File)
 		return earlier, err
 	}
 	if slices.ContainsFunc(partials, (*state.File).GetJoined) { // joining clears Head, so the type could not be detected
-		return nil, serve.Invalidf("a partial upload can be joined only once")
+		return nil, ErrAlreadyJoined
 	}
 
 	err := s.checkSize(f, f.Size)

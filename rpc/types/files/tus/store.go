@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"encoding/hex"
+	"errors"
 	"io"
 	"maps"
 	"net/http"
@@ -114,10 +115,41 @@ func (s dataStore) join(ctx context.Context, req *request, f *state.File, tokens
 	}
 
 	// The list of partial uploads serves as the default idempotency key.
-	if f.Key == nil {
+	hasDefaultKey := f.Key == nil
+	if hasDefaultKey {
 		f.Key = s.signer.Derive("join", strings.Join(tokens, " "))
 	}
-	return s.store.Join(ctx, f, partials)
+
+	joined, err := s.store.Join(ctx, f, partials)
+	if errors.Is(err, store.ErrAlreadyJoined) || (hasDefaultKey && errors.Is(err, store.ErrKeyReused)) {
+		return nil, s.restartJoin(ctx, partials)
+	}
+	return joined, err
+}
+
+// restartJoin handles a client that remembers the partial uploads of an earlier file, and joins them into a different one. It deletes
+// those that are used up and returns a 409. The client then retries, finds them gone, and uploads them again.
+func (s dataStore) restartJoin(ctx context.Context, partials []*state.File) error {
+	for _, p := range partials {
+		if p.Joined {
+			_ = s.store.Resume(p).Delete(ctx) // on failure, the client's retry gets here again
+		}
+	}
+	return store.ErrAlreadyJoined
+}
+
+// checkJoinResult returns a 404 error if the file into which a partial upload was joined is gone or rejected, so that a client
+// that remembers the partial upload starts again. While the file exists, the client may be retrying a join whose response it missed,
+// and starting again would create a second file.
+func (s dataStore) checkJoinResult(ctx context.Context, partial *state.File) error {
+	f, err := s.store.Find(ctx, partial.JoinedInto)
+	if err != nil {
+		return toTusError(err)
+	}
+	if machine.StateOf(f) == pb.Refused {
+		return tusd.ErrNotFound
+	}
+	return nil
 }
 
 // checkParts returns store.ErrOtherParts unless f is known to have the content of the partial uploads that tokens name. f may come
@@ -178,9 +210,10 @@ func (s dataStore) GetUpload(ctx context.Context, token string) (tusd.Upload, er
 		return nil, tusd.NewError("ERR_UPLOAD_REFUSED", "the file was rejected: "+f.Reason, http.StatusGone)
 	}
 
-	// A client that remembers a joined partial upload must start again, because it cannot be joined into another file.
-	if req.method == http.MethodHead && f.Kind == state.Kind_PARTIAL && f.Joined {
-		return nil, tusd.ErrNotFound
+	if req.method == http.MethodHead && f.JoinedInto != nil {
+		if err := s.checkJoinResult(req.ctx, f); err != nil {
+			return nil, err
+		}
 	}
 	return &upload{server: s.Server, stored: stored}, nil
 }
