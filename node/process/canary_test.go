@@ -115,7 +115,7 @@ var publicFields = strings.Fields(`action algorithm alias area audience backup_i
 // fields with the same names may hold personal data.
 var publicNotificationFields = strings.Fields(`category channel channels filter_type from hosts local_time platform provider route template_id version`)
 
-var publicFileFields = strings.Fields(`clear format space steps storage_class`)
+var publicFileFields = strings.Fields(`clear content_type derived disposition format required_steps served_type space steps storage_class`)
 
 var publicActivityFields = strings.Fields(`drop_properties file format kind mode project`)
 
