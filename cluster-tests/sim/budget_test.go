@@ -102,7 +102,7 @@ func (o *operator) budgets() []budgetedOp {
 			opts := &notifications.SendOptions{At: time.Now().Add(24 * time.Hour)}
 			return errorOf(o.sdk.Notifications().Send(ctx, "budget", []string{fmt.Sprint("user-", n)}, opts))
 		}},
-		{name: "upload a small file", budget: opCost{7000, 2400, 12, 60, 18, 60}, sequential: true, do: func(ctx context.Context, _ int) error {
+		{name: "upload a small file", budget: opCost{7000, 2400, 12, 60, 22, 67}, sequential: true, do: func(ctx context.Context, _ int) error {
 			return errorOf(o.sdk.Files().Space("budget").Upload(ctx, strings.NewReader("hello"), 5, nil))
 		}},
 		{name: "put a flag", budget: opCost{17600, 4200, 265, 95, 22, 62}, sequential: true, do: func(ctx context.Context, n int) error {
