@@ -165,6 +165,8 @@ func checkTenants(r *run) {
 // expectTenantIsolation sends a call with another tenant's key, and fails the test if the call changes rows or reveals the owner's data.
 func (r *run) expectTenantIsolation(c call) {
 	const advice = "Check names with serve.On, or filter a list with tenant.Names.Patterns."
+	r.sweep()
+
 	var got reply
 	if r.changes(func() { got = r.send(c) }) {
 		r.t.Fatalf("%s: %s of another tenant has changed rows, and got %v. %s", c.location, c.op, got, advice)
