@@ -1,6 +1,7 @@
 package console
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"net/http"
@@ -103,11 +104,15 @@ var formInput = map[string]string{
 	"domain-update":         "code_length=9",
 }
 
+// sameFormAs maps an action whose form no seeded page shows to an action whose form has the same fields.
+var sameFormAs = map[string]string{"notification-resend": "notification-cancel"} // no seeded delivery fails
+
 // filledForm returns the values to submit for an action: the defaults of the form that the admin sees, overridden by formInput.
 func (s *site) filledForm(t *testing.T, action string) url.Values {
 	values, err := url.ParseQuery(formInput[action])
 	check(t, err)
 
+	action = cmp.Or(sameFormAs[action], action)
 	for _, d := range s.pages {
 		if i := slices.IndexFunc(d.forms, func(f form) bool { return f.action == action }); i >= 0 {
 			shown := maps.Clone(d.forms[i].values)
