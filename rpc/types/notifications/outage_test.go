@@ -83,6 +83,8 @@ func (s *standIn) tally(users []string) (lost, doubled int) {
 func (s *standIn) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, _ := io.ReadAll(r.Body)
 	resp := s.respond(userInRequest.FindString(r.URL.Path + string(body)))
+	time.Sleep(resp.delay)
+
 	switch {
 	case resp.hang:
 		<-r.Context().Done()
@@ -387,7 +389,7 @@ func TestDeadAddressesAmongWorkingOnesAreGivenUp(t *testing.T) {
 			if s.requests <= 10 {
 				return protocols["fcm"].gone
 			}
-			return reply{}
+			return reply{delay: 10 * time.Millisecond}
 		})
 
 		job := n.sendTo(users, 3)

@@ -61,6 +61,8 @@ type reply struct {
 	retryAfter string
 	// hang makes the server block until the client gives up, instead of responding.
 	hang bool
+	// delay is added to the latency of the response. Only standIn uses it.
+	delay time.Duration
 }
 
 // httpServer is a fake HTTP provider that records its requests.
